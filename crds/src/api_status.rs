@@ -8,11 +8,7 @@ pub fn error_message(status: &Status) -> String {
     if !status.message.is_empty() {
         return status.message.clone();
     }
-    if status.reason.is_empty() {
-        format!("code {}", status.code)
-    } else {
-        status.reason.clone()
-    }
+    if status.reason.is_empty() { format!("code {}", status.code) } else { status.reason.clone() }
 }
 
 #[doc(hidden)]

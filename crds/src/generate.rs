@@ -29,10 +29,7 @@ pub fn generate() -> Vec<(String, String)> {
             let name = name.expect("a derived CRD has a name");
             let yaml =
                 serde_saphyr::to_string(&manifest).expect("a JSON value can be written as YAML");
-            (
-                format!("{name}.yaml"),
-                format!("{GENERATED_FILE_HEADER}{yaml}"),
-            )
+            (format!("{name}.yaml"), format!("{GENERATED_FILE_HEADER}{yaml}"))
         })
         .collect()
 }
@@ -116,10 +113,8 @@ fn normalize_schema(value: &mut Value) {
         }
         Value::Array(items) => items.iter_mut().for_each(normalize_schema),
         Value::Number(number) => {
-            if let Some(integer) = number
-                .as_f64()
-                .filter(|_| number.is_f64())
-                .and_then(to_exact_integer)
+            if let Some(integer) =
+                number.as_f64().filter(|_| number.is_f64()).and_then(to_exact_integer)
             {
                 *value = json!(integer);
             }
@@ -131,9 +126,6 @@ fn normalize_schema(value: &mut Value) {
 /// Converts `float` to an integer if the conversion is exact.
 pub(crate) fn to_exact_integer(float: f64) -> Option<i64> {
     const MAX_EXACT_INTEGER: f64 = 9_007_199_254_740_992.0;
-    #[allow(
-        clippy::cast_possible_truncation,
-        reason = "the value is an integer within range"
-    )]
+    #[allow(clippy::cast_possible_truncation, reason = "the value is an integer within range")]
     (float.fract() == 0.0 && float.abs() <= MAX_EXACT_INTEGER).then_some(float as i64)
 }

@@ -83,20 +83,13 @@ impl HostName {
 
     /// Returns the bearer token with which the host authenticates.
     pub fn to_bearer_token(&self, secret: &str) -> String {
-        format!(
-            "{}/{}/{}/{secret}",
-            self.namespace, self.name, self.token_id
-        )
+        format!("{}/{}/{}/{secret}", self.namespace, self.name, self.token_id)
     }
 
     /// Returns the host that a bearer token claims to belong to.
     pub fn from_bearer_token(token: &str) -> Option<Self> {
         let mut parts = token.rsplit_once('/')?.0.splitn(3, '/').map(str::to_owned);
-        Some(Self {
-            namespace: parts.next()?,
-            name: parts.next()?,
-            token_id: parts.next()?,
-        })
+        Some(Self { namespace: parts.next()?, name: parts.next()?, token_id: parts.next()? })
     }
 }
 

@@ -70,10 +70,9 @@ impl IdentityPattern {
             return false;
         }
         match kind {
-            IdentityKind::Fqdn | IdentityKind::FqdnByPreSharedKey => wildcard_match(
-                &self.value.to_ascii_lowercase(),
-                &value.to_ascii_lowercase(),
-            ),
+            IdentityKind::Fqdn | IdentityKind::FqdnByPreSharedKey => {
+                wildcard_match(&self.value.to_ascii_lowercase(), &value.to_ascii_lowercase())
+            }
             IdentityKind::KeyId | IdentityKind::DistinguishedName | IdentityKind::Address => {
                 wildcard_match(&self.value, value)
             }
@@ -136,10 +135,7 @@ mod tests {
     use super::*;
 
     fn pattern(kind: IdentityKind, value: &str) -> IdentityPattern {
-        IdentityPattern {
-            kind,
-            value: value.to_owned(),
-        }
+        IdentityPattern { kind, value: value.to_owned() }
     }
 
     #[test]
@@ -160,11 +156,7 @@ mod tests {
             ("ab*ba", "aba", false),
             ("a.c", "abc", false),
         ] {
-            assert_eq!(
-                wildcard_match(pattern, text),
-                expected,
-                "{pattern:?} on {text:?}"
-            );
+            assert_eq!(wildcard_match(pattern, text), expected, "{pattern:?} on {text:?}");
         }
     }
 

@@ -165,10 +165,7 @@ pub struct AdminConfig {
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub address: Option<String>,
     /// Certificate subjects (RFC 4514) of the clients that have read-only access.
-    #[serde(
-        default = "default_readers",
-        skip_serializing_if = "are_default_readers"
-    )]
+    #[serde(default = "default_readers", skip_serializing_if = "are_default_readers")]
     pub readers: Vec<String>,
     /// Certificate subjects of clients with write access. If the list is not empty, all other
     /// clients are read-only.

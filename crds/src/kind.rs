@@ -20,11 +20,7 @@ pub enum Kind {
 
 impl Kind {
     /// All kinds, in documentation order.
-    pub const ALL: [Self; 3] = [
-        Self::GetVpnGroup,
-        Self::SecurityAssociation,
-        Self::GroupMember,
-    ];
+    pub const ALL: [Self; 3] = [Self::GetVpnGroup, Self::SecurityAssociation, Self::GroupMember];
 
     /// Returns the name used in a manifest's `kind` field.
     #[must_use]

@@ -90,11 +90,7 @@ pub fn load_with(
     if documents.is_empty() {
         errors.push(LoadError::for_file(file, None, Problem::Empty));
     }
-    if errors.is_empty() {
-        Ok(manifests)
-    } else {
-        Err(LoadErrors(errors))
-    }
+    if errors.is_empty() { Ok(manifests) } else { Err(LoadErrors(errors)) }
 }
 
 /// Validates a document and adds it to `manifests`. Returns its kind and `namespace/name`.
@@ -113,10 +109,7 @@ fn load_document(
         get_required_string(value, "kind").map_err(|problem| single_error("kind", problem))?;
     if version != format!("{GROUP}/{VERSION}") {
         let found = version.to_owned();
-        return Err(single_error(
-            "apiVersion",
-            Problem::UnknownVersion { found },
-        ));
+        return Err(single_error("apiVersion", Problem::UnknownVersion { found }));
     }
     let Some(kind) = Kind::from_name(kind) else {
         let found = kind.to_owned();

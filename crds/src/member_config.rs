@@ -54,10 +54,7 @@ pub struct MemberConfig {
     /// Number of packet processing queues: 1, 2, 4, 8 or 16. Use 1 for a pod, and half the number
     /// of CPUs for a gateway. Each queue has an inbound thread, an outbound thread and its own
     /// Sender-ID (IV prefix).
-    #[serde(
-        default = "default_packet_queues",
-        skip_serializing_if = "is_default_packet_queues"
-    )]
+    #[serde(default = "default_packet_queues", skip_serializing_if = "is_default_packet_queues")]
     pub packet_queues: u8,
     /// Handling of traffic before the first registration.
     #[serde(default)]
@@ -215,11 +212,7 @@ impl Default for NetworkConfig {
     fn default() -> Self {
         // Use a fwmark that avoids the bits taken by Kubernetes (0x4000, 0x8000), Cilium (0x0f00)
         // and Calico (upper 16 bits).
-        Self {
-            mark: 0x47,
-            routing_table: 7848,
-            rule_preference: 7000,
-        }
+        Self { mark: 0x47, routing_table: 7848, rule_preference: 7000 }
     }
 }
 
@@ -386,19 +379,13 @@ constructors! {
 impl AuthenticationConfig {
     /// Creates a configuration that authenticates with the pre-shared key in `file`.
     pub fn pre_shared_key(file: impl Into<PathBuf>) -> Self {
-        Self {
-            pre_shared_key_file: Some(file.into()),
-            certificate: None,
-        }
+        Self { pre_shared_key_file: Some(file.into()), certificate: None }
     }
 
     /// Creates a configuration that authenticates with the certificate in `files`.
     #[must_use]
     pub fn certificate(files: CertificateFiles) -> Self {
-        Self {
-            pre_shared_key_file: None,
-            certificate: Some(files),
-        }
+        Self { pre_shared_key_file: None, certificate: Some(files) }
     }
 }
 
@@ -429,8 +416,5 @@ fn deserialize_key_servers<'de, D: serde::Deserializer<'de>>(
         text.escape_debug()
     )))
     };
-    Vec::deserialize(deserializer)?
-        .into_iter()
-        .map(parse)
-        .collect()
+    Vec::deserialize(deserializer)?.into_iter().map(parse).collect()
 }

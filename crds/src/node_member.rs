@@ -205,11 +205,9 @@ impl FromStr for PodName {
         let mut parts = text.split('/').map(str::to_owned);
         let part = |part: Option<String>| part.filter(|part| !part.is_empty());
         match (part(parts.next()), part(parts.next()), part(parts.next())) {
-            (Some(namespace), Some(name), Some(uid)) if parts.next().is_none() => Ok(Self {
-                namespace,
-                name,
-                uid,
-            }),
+            (Some(namespace), Some(name), Some(uid)) if parts.next().is_none() => {
+                Ok(Self { namespace, name, uid })
+            }
             _ => Err("invalid pod reference; expected NAMESPACE/NAME/UID".to_owned()),
         }
     }

@@ -132,10 +132,8 @@ impl GroupPolicy {
 }
 
 /// A network from which no member can register, so that earlier releases admit none either.
-const NO_ADDRESS: IpNet = IpNet::V4(ipnet::Ipv4Net::new_assert(
-    std::net::Ipv4Addr::UNSPECIFIED,
-    32,
-));
+const NO_ADDRESS: IpNet =
+    IpNet::V4(ipnet::Ipv4Net::new_assert(std::net::Ipv4Addr::UNSPECIFIED, 32));
 
 /// Settings for rekey timing, signing and delivery.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]

@@ -53,9 +53,7 @@ fn write_field_rows(page: &mut String, node: &Value, path: &str) {
             _ => String::new(),
         };
         let (field_type, meaning) = (describe_type(child), escaped_description(child));
-        page.push_str(&format!(
-            "| `{path}` | {field_type} | {default} | {meaning} |\n"
-        ));
+        page.push_str(&format!("| `{path}` | {field_type} | {default} | {meaning} |\n"));
         write_field_rows(page, child, &path);
         if let Some(items) = child.get("items") {
             write_field_rows(page, items, &format!("{path}[]"));
@@ -70,13 +68,8 @@ fn describe_type(node: &Value) -> String {
         number(key).map_or_else(String::new, |max| format!(", at most {max} {unit}"))
     };
     if let Some(values) = node.get("enum").and_then(Value::as_array) {
-        let supported = values
-            .iter()
-            .filter(|value| !is_unsupported_enum_value(value));
-        return supported
-            .map(format_as_inline_code)
-            .collect::<Vec<_>>()
-            .join(", ");
+        let supported = values.iter().filter(|value| !is_unsupported_enum_value(value));
+        return supported.map(format_as_inline_code).collect::<Vec<_>>().join(", ");
     }
     match node.get("type").and_then(Value::as_str) {
         Some("integer") => match (number("minimum"), number("maximum")) {
@@ -106,9 +99,7 @@ fn is_unsupported_enum_value(value: &Value) -> bool {
 }
 
 fn format_as_inline_code(value: &Value) -> String {
-    value
-        .as_str()
-        .map_or_else(|| format!("`{value}`"), |text| format!("`{text}`"))
+    value.as_str().map_or_else(|| format!("`{value}`"), |text| format!("`{text}`"))
 }
 
 /// Appends a list item for each CEL rule at or under `node`.
@@ -116,10 +107,7 @@ fn write_cel_rules(page: &mut String, node: &Value, path: &str) {
     let validations = node["x-kubernetes-validations"].as_array();
     for rule in validations.into_iter().flatten() {
         let field = format!("{path}{}", str_or_empty(&rule["fieldPath"]));
-        let (field, message) = (
-            field.trim_start_matches('.'),
-            str_or_empty(&rule["message"]),
-        );
+        let (field, message) = (field.trim_start_matches('.'), str_or_empty(&rule["message"]));
         page.push_str(&format!("- `{field}`: {message}.\n"));
     }
     for (name, child) in schema_properties(node) {

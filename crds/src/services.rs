@@ -185,10 +185,7 @@ mod tests {
                 }],
             }],
         });
-        assert_eq!(
-            serde_json::to_value(&services).expect("Services should serialize"),
-            document
-        );
+        assert_eq!(serde_json::to_value(&services).expect("Services should serialize"), document);
         let parsed: Services =
             serde_json::from_value(document).expect("Services should deserialize");
         assert_eq!(parsed, services);

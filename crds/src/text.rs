@@ -13,11 +13,7 @@ const BYTES_KEPT_AT_EACH_END: usize = 1024;
 pub fn to_single_line(text: &str) -> String {
     let parts = if text.len() > 2 * BYTES_KEPT_AT_EACH_END {
         let head = &text[..text.floor_char_boundary(BYTES_KEPT_AT_EACH_END)];
-        [
-            head,
-            "…",
-            &text[text.ceil_char_boundary(text.len() - BYTES_KEPT_AT_EACH_END)..],
-        ]
+        [head, "…", &text[text.ceil_char_boundary(text.len() - BYTES_KEPT_AT_EACH_END)..]]
     } else {
         [text, "", ""]
     };
@@ -38,10 +34,7 @@ pub fn join_errors(errors: &[impl Display], separator: &str) -> String {
     let listed = errors.iter().take(MAX_LISTED_ERRORS);
     let mut lines = Vec::from_iter(listed.map(|error| to_single_line(&error.to_string())));
     if errors.len() > MAX_LISTED_ERRORS {
-        lines.push(format!(
-            "and {} more errors",
-            errors.len() - MAX_LISTED_ERRORS
-        ));
+        lines.push(format!("and {} more errors", errors.len() - MAX_LISTED_ERRORS));
     }
     lines.join(separator)
 }

@@ -7,10 +7,7 @@ pub fn scaled_rules(for_divisor: u32, range_divisor: u32) -> Value {
     let text = include_str!("../../charts/getvpn/monitoring/alerts.yaml");
     let mut rules: Value = serde_saphyr::from_str(text).expect("YAML");
     let groups = rules["groups"].as_array_mut().expect("groups");
-    for rule in groups
-        .iter_mut()
-        .flat_map(|group| group["rules"].as_array_mut().expect("rules"))
-    {
+    for rule in groups.iter_mut().flat_map(|group| group["rules"].as_array_mut().expect("rules")) {
         if let Some(duration) = rule["for"].as_str() {
             rule["for"] = json!(scale_duration(duration, for_divisor));
         }
@@ -34,8 +31,5 @@ fn scale_duration(duration: &str, divisor: u32) -> String {
         "d" => 86_400,
         _ => panic!("{duration}: unsupported duration unit"),
     };
-    format!(
-        "{}s",
-        count.parse::<u32>().expect("a number") * seconds / divisor
-    )
+    format!("{}s", count.parse::<u32>().expect("a number") * seconds / divisor)
 }

@@ -126,9 +126,7 @@ impl Cluster {
             let apply = ["-n", namespace, "apply", "-f", "-"];
             return self.kubectl_with_input(&apply, yaml).map(drop);
         }
-        objects
-            .iter()
-            .try_for_each(|object| retry(|| self.api.apply(namespace, object)))
+        objects.iter().try_for_each(|object| retry(|| self.api.apply(namespace, object)))
     }
 
     /// Creates a cluster-scoped object and returns the response.
@@ -203,15 +201,7 @@ impl Cluster {
         timeout: Duration,
     ) -> Result<()> {
         let timeout_flag = format!("--timeout={}s", timeout.as_secs());
-        self.kubectl(&[
-            "-n",
-            namespace,
-            "rollout",
-            "status",
-            workload,
-            &timeout_flag,
-        ])
-        .map(drop)
+        self.kubectl(&["-n", namespace, "rollout", "status", workload, &timeout_flag]).map(drop)
     }
 
     /// Calls `poll` until it returns a value. Fails after `timeout` with the last error.

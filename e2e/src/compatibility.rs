@@ -74,10 +74,7 @@ impl Interface {
     pub fn check(&self, name: &str) -> Result<()> {
         if let Some(commit) = recording_commit() {
             let text: String = self.0.iter().map(|line| format!("{line}\n")).collect();
-            return Ok(fs::write(
-                releases_directory().join(commit).join(name),
-                text,
-            )?);
+            return Ok(fs::write(releases_directory().join(commit).join(name), text)?);
         }
         let changes = fs::read_to_string(releases_directory().join("changes.txt"))?;
         for release in releases()? {
@@ -98,20 +95,13 @@ impl Interface {
     /// Returns the recorded lines that this interface lacks. An entry `OLD => NEW` in `changes`
     /// allows a line's prefix `OLD` to be replaced by `NEW`.
     fn missing_lines<'a>(&self, recorded: &'a str, changes: &str) -> Vec<&'a str> {
-        let changes: Vec<_> = changes
-            .lines()
-            .filter_map(|line| line.split_once(" => "))
-            .collect();
+        let changes: Vec<_> = changes.lines().filter_map(|line| line.split_once(" => ")).collect();
         let is_changed = |line: &str| {
             changes.iter().any(|(old, new)| {
-                line.strip_prefix(old)
-                    .is_some_and(|rest| self.0.contains(&format!("{new}{rest}")))
+                line.strip_prefix(old).is_some_and(|rest| self.0.contains(&format!("{new}{rest}")))
             })
         };
-        recorded
-            .lines()
-            .filter(|line| !self.0.contains(*line) && !is_changed(line))
-            .collect()
+        recorded.lines().filter(|line| !self.0.contains(*line) && !is_changed(line)).collect()
     }
 }
 
@@ -129,30 +119,15 @@ mod tests {
 
     #[test]
     fn allows_additions_but_not_removals_or_changed_types_or_exit_codes() {
-        assert_eq!(
-            missing(0, r#"[{"id": 1, "name": "a", "new": 2}]"#, ""),
-            [""; 0]
-        );
-        assert_eq!(
-            missing(0, r#"[{"id": 1}]"#, ""),
-            ["list: [].name is a string"]
-        );
-        assert_eq!(
-            missing(0, r#"[{"id": "1", "name": "a"}]"#, ""),
-            ["list: [].id is a number"]
-        );
-        assert_eq!(
-            missing(2, r#"[{"id": 1, "name": "a"}]"#, ""),
-            ["list: exits 0"]
-        );
+        assert_eq!(missing(0, r#"[{"id": 1, "name": "a", "new": 2}]"#, ""), [""; 0]);
+        assert_eq!(missing(0, r#"[{"id": 1}]"#, ""), ["list: [].name is a string"]);
+        assert_eq!(missing(0, r#"[{"id": "1", "name": "a"}]"#, ""), ["list: [].id is a number"]);
+        assert_eq!(missing(2, r#"[{"id": 1, "name": "a"}]"#, ""), ["list: exits 0"]);
     }
 
     #[test]
     fn a_listed_change_passes_only_if_its_replacement_exists() {
         let change = "list: [] => list: .items[]";
-        assert_eq!(
-            missing(0, r#"{"items": [{"id": 1}]}"#, change),
-            ["list: [].name is a string"]
-        );
+        assert_eq!(missing(0, r#"{"items": [{"id": 1}]}"#, change), ["list: [].name is a string"]);
     }
 }

@@ -47,11 +47,7 @@ impl GdoiPeer {
         key: &str,
     ) -> Result<Self> {
         let (local, group) = (local.to_string(), group.to_string());
-        Self::start(
-            namespace,
-            "peer.py",
-            &["member", &local, server, &group, key],
-        )
+        Self::start(namespace, "peer.py", &["member", &local, server, &group, key])
     }
 
     pub fn log(&self) -> String {
@@ -60,13 +56,7 @@ impl GdoiPeer {
 
     /// Waits for a log line that starts with `prefix`.
     pub fn wait_for_log_line(&self, prefix: &str) -> Result<()> {
-        let found = || {
-            Ok(self
-                .log()
-                .lines()
-                .any(|line| line.starts_with(prefix))
-                .then_some(()))
-        };
+        let found = || Ok(self.log().lines().any(|line| line.starts_with(prefix)).then_some(()));
         wait_for(prefix, TIMEOUT, Duration::from_millis(50), found).with_context(|| self.log())
     }
 
@@ -116,10 +106,7 @@ impl Drop for GdoiPeer {
     fn drop(&mut self) {
         self.stop();
         if std::thread::panicking() {
-            eprintln!(
-                "--- log of the GDOI peer\n{}",
-                processes::last_lines(&self.log(), 20)
-            );
+            eprintln!("--- log of the GDOI peer\n{}", processes::last_lines(&self.log(), 20));
         }
     }
 }

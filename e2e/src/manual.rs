@@ -36,18 +36,11 @@ pub fn code_blocks(text: &str, language: &str) -> Vec<(usize, String)> {
 /// empty `next` means the end of the page.
 pub fn section(page: &str, first: &str, next: &str, language: &str) -> String {
     let find = |heading| {
-        page.find(&format!("# {heading}\n"))
-            .unwrap_or_else(|| panic!("no heading `{heading}`"))
+        page.find(&format!("# {heading}\n")).unwrap_or_else(|| panic!("no heading `{heading}`"))
     };
-    let end = if next.is_empty() {
-        page.len()
-    } else {
-        find(next)
-    };
+    let end = if next.is_empty() { page.len() } else { find(next) };
     let code = String::from_iter(
-        code_blocks(&page[find(first)..end], language)
-            .into_iter()
-            .map(|(_, block)| block),
+        code_blocks(&page[find(first)..end], language).into_iter().map(|(_, block)| block),
     );
     assert!(!code.is_empty(), "`{first}` has no {language} block");
     code
@@ -112,10 +105,7 @@ pub fn run_script(bash: &mut Command, script: &str) -> Result<String> {
         .args(["-ec", &script])
         .current_dir(&directory)
         .env("PROGRAMS", bin_dir(None)?.join(".."))
-        .env(
-            "REPOSITORY",
-            Path::new(env!("CARGO_MANIFEST_DIR")).join(".."),
-        )
+        .env("REPOSITORY", Path::new(env!("CARGO_MANIFEST_DIR")).join(".."))
         .status()?;
     let output = std::fs::read_to_string(directory.path().join("output"))?;
     println!("{output}");
@@ -130,10 +120,7 @@ mod tests {
     #[test]
     fn shown_output_ignores_only_names_times_and_sizes() {
         let shown = "...\nweb-5d9f  4/4  820 B  encrypted\n";
-        assert!(matches_shown_output(
-            shown,
-            "one\ntwo\nweb-77c 4/4 1.7 kB encrypted"
-        ));
+        assert!(matches_shown_output(shown, "one\ntwo\nweb-77c 4/4 1.7 kB encrypted"));
         for other in [
             "web-1 3/4 1 B encrypted",
             "web-1 4/4 1 B plaintext",

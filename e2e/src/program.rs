@@ -25,8 +25,5 @@ pub fn bin_dir(explicit: Option<&Path>) -> Result<PathBuf> {
         return Ok(explicit.to_owned());
     }
     let executable = std::env::current_exe().context("failed to locate the current executable")?;
-    Ok(executable
-        .parent()
-        .context("the current executable has no parent directory")?
-        .to_owned())
+    Ok(executable.parent().context("the current executable has no parent directory")?.to_owned())
 }

@@ -9,9 +9,7 @@ pub use testbed::rig::{AuditCapture, Rig};
 
 /// Returns the path of the file `name` in `examples/`.
 pub fn example_path(name: &str) -> PathBuf {
-    Path::new(env!("CARGO_MANIFEST_DIR"))
-        .join("../examples")
-        .join(name)
+    Path::new(env!("CARGO_MANIFEST_DIR")).join("../examples").join(name)
 }
 
 /// Starts a lab from an example, with all durations multiplied by `scale`.

@@ -38,11 +38,7 @@ impl Charon {
         }
         let mut command = strongswan_command(namespace, path, "/usr/sbin/charon-systemd");
         let process = Daemon::start(&mut command, &path.join("output.log"))?;
-        let mut charon = Self {
-            namespace: namespace.to_owned(),
-            directory,
-            process,
-        };
+        let mut charon = Self { namespace: namespace.to_owned(), directory, process };
         charon.wait_for_socket()?;
         charon.swanctl(&["--load-all"])?;
         Ok(charon)
@@ -98,9 +94,7 @@ impl Drop for Charon {
 
 fn strongswan_command(namespace: &str, directory: &Path, program: &str) -> Command {
     let mut command = processes::build_netns_command(namespace, program);
-    command
-        .env("STRONGSWAN_CONF", directory.join("strongswan.conf"))
-        .env("SWANCTL_DIR", directory);
+    command.env("STRONGSWAN_CONF", directory.join("strongswan.conf")).env("SWANCTL_DIR", directory);
     command
 }
 

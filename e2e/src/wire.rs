@@ -32,9 +32,7 @@ impl CapturedPacket {
     fn parse(classifier: &PacketClassifier, frame: &[u8]) -> Option<Self> {
         let packet = Packet::parse(frame)?;
         let kind = classifier.classify(&packet);
-        let exchange = (kind == PacketKind::Ike)
-            .then(|| ike_exchange_type(&packet))
-            .flatten();
+        let exchange = (kind == PacketKind::Ike).then(|| ike_exchange_type(&packet)).flatten();
         let tcp_header = || {
             let words = packet.payload.get(12).map_or(0, |byte| byte >> 4);
             usize::from(words) * 4
@@ -91,10 +89,7 @@ impl Recording {
 
     /// Returns how many of the packets so far match `predicate`.
     pub fn count(&self, predicate: impl Fn(&CapturedPacket) -> bool) -> usize {
-        lock(&self.packets)
-            .iter()
-            .filter(|packet| predicate(packet))
-            .count()
+        lock(&self.packets).iter().filter(|packet| predicate(packet)).count()
     }
 
     /// Stops recording and returns the captured packets. Fails if the capture dropped any.

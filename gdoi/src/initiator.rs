@@ -98,10 +98,7 @@ impl Initiator {
             config,
             local,
             remote,
-            cookies: Cookies {
-                initiator: IkeSpi(cookie),
-                responder: IkeSpi::ZERO,
-            },
+            cookies: Cookies { initiator: IkeSpi(cookie), responder: IkeSpi::ZERO },
             state: State::Closed,
             outstanding: None,
             unauthenticated_error: None,
@@ -308,9 +305,7 @@ impl Initiator {
 /// Returns the error type of an unencrypted notification, if `message` contains one.
 fn parse_unencrypted_error_notify(header: &Header, message: &[u8]) -> Option<NotifyType> {
     let payloads = parse_unencrypted_payloads(header, message).ok()?;
-    let payload = payloads
-        .find_at_most_one(PayloadType::NOTIFICATION)
-        .ok()??;
+    let payload = payloads.find_at_most_one(PayloadType::NOTIFICATION).ok()??;
     let notify_type = Notification::parse(&payload).ok()?.notify_type;
     (notify_type < MIN_STATUS_NOTIFY_TYPE).then_some(notify_type)
 }

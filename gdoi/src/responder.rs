@@ -171,9 +171,8 @@ impl Responder {
                 self.handle_pull_message(cx, established, reply_path, header, message)
             }
             ExchangeType::INFORMATIONAL => {
-                let informational = established
-                    .phase1
-                    .handle_informational(header, message, cx.entropy);
+                let informational =
+                    established.phase1.handle_informational(header, message, cx.entropy);
                 let authentic = informational.is_some();
                 match informational {
                     Some(InformationalMessage::Deleted) => disposition = SaDisposition::Remove,
@@ -247,11 +246,7 @@ impl Responder {
         identity: Option<&Identification>,
         reason: RejectReason,
     ) {
-        self.events.push_back(Event::Rejected {
-            remote,
-            identity: identity.cloned(),
-            reason,
-        });
+        self.events.push_back(Event::Rejected { remote, identity: identity.cloned(), reason });
     }
 
     /// Takes an SA out of the SA table for processing. The caller must then pass it to
@@ -279,9 +274,6 @@ impl Responder {
         };
         let identity = established.phase1.peer;
         self.peers.remove(&identity, key);
-        self.events.push_back(Event::Closed {
-            association: Phase1SaHandle(cookie),
-            identity,
-        });
+        self.events.push_back(Event::Closed { association: Phase1SaHandle(cookie), identity });
     }
 }

@@ -181,10 +181,7 @@ impl Initiator {
         let Some(sent) = &mut self.outstanding else {
             return;
         };
-        match sent
-            .outstanding
-            .handle_timeout(&self.config.retransmission, now, entropy)
-        {
+        match sent.outstanding.handle_timeout(&self.config.retransmission, now, entropy) {
             RetransmitAction::Wait => {}
             RetransmitAction::Resend => {
                 // If the only IKE_SA_INIT response so far was an error, give up so that the member
@@ -222,10 +219,8 @@ impl Initiator {
     /// Returns the deadline and name of the next timer. Call [`Self::handle_timeout`] at that
     /// deadline.
     pub fn poll_timeout(&self) -> Option<(Instant, &'static str)> {
-        let retransmission = self
-            .outstanding
-            .as_ref()
-            .map(|sent| (sent.outstanding.deadline(), "retransmission"));
+        let retransmission =
+            self.outstanding.as_ref().map(|sent| (sent.outstanding.deadline(), "retransmission"));
         let reassembly = [&self.reassembly, &self.request_reassembly]
             .into_iter()
             .filter_map(ReassemblyBuffer::deadline)
@@ -273,11 +268,7 @@ impl Initiator {
         let (local, remote) = (self.local, self.remote);
         for message in messages {
             let payload = add_non_esp_marker(local, remote, message);
-            self.transmits.push_back(Transmit {
-                local,
-                remote,
-                payload,
-            });
+            self.transmits.push_back(Transmit { local, remote, payload });
         }
     }
 
@@ -293,11 +284,7 @@ impl Initiator {
         let policy = &self.config.retransmission;
         let outstanding = OutstandingRequest::new(datagrams.clone(), policy, cx)
             .with_small_fragments(small_fragments);
-        self.outstanding = Some(PendingExchange {
-            exchange,
-            message_id,
-            outstanding,
-        });
+        self.outstanding = Some(PendingExchange { exchange, message_id, outstanding });
         self.queue_datagrams(datagrams);
     }
 
@@ -314,9 +301,7 @@ impl Initiator {
         let message_id = self
             .request_ids
             .allocate()
-            .ok_or(InitiatorError::Configuration(
-                "the IKE SA's message IDs are exhausted",
-            ))?;
+            .ok_or(InitiatorError::Configuration("the IKE SA's message IDs are exhausted"))?;
         let chain = PayloadChain::write(payloads).map_err(encode_error)?;
         let header = self.build_header(exchange, false, message_id);
         if exchange == ExchangeType::IKE_INTERMEDIATE {
@@ -325,9 +310,7 @@ impl Initiator {
                 .map_err(encode_error)?;
         }
         let fragment_size = fragmentation.then_some(self.config.fragment_size);
-        let datagrams = schedule
-            .seal(&header, &chain, fragment_size)
-            .map_err(encode_error)?;
+        let datagrams = schedule.seal(&header, &chain, fragment_size).map_err(encode_error)?;
         // Prepare a second copy of the request in small fragments, in case the path MTU is low. The
         // peer uses the request's fragment size for its response. Even a short request therefore
         // needs this copy if the response is long. Skip INFORMATIONAL exchanges, in which both

@@ -102,10 +102,7 @@ impl Responder {
             next_serial: 1,
             cookies,
             dummy_psk: Secret::random(DUMMY_PSK_LENGTH, entropy),
-            error_rate_limiter: ErrorRateLimiter {
-                window_start: now,
-                sent: 0,
-            },
+            error_rate_limiter: ErrorRateLimiter { window_start: now, sent: 0 },
             transmits: VecDeque::new(),
             events: VecDeque::new(),
         }
@@ -119,11 +116,8 @@ impl Responder {
 
     /// Replaces the accepted proposals and the concurrency limits for new registrations.
     pub fn set_admission_settings(&mut self, admission: AdmissionSettings) {
-        let AdmissionSettings {
-            proposals,
-            max_registrations: registrations,
-            threshold_percent,
-        } = admission;
+        let AdmissionSettings { proposals, max_registrations: registrations, threshold_percent } =
+            admission;
         self.config.proposals = proposals;
         self.config.limits.max_registrations = registrations;
         self.config.limits.threshold_percent = threshold_percent;
@@ -233,9 +227,7 @@ impl Responder {
     }
 
     fn queue_datagrams(&mut self, reply_path: ReplyPath, messages: Vec<Vec<u8>>) {
-        let responses = messages
-            .into_iter()
-            .map(|message| reply_path.build_reply(message));
+        let responses = messages.into_iter().map(|message| reply_path.build_reply(message));
         self.transmits.extend(responses);
     }
 
@@ -246,11 +238,7 @@ impl Responder {
         identity: Option<Identification>,
         reason: RejectReason,
     ) {
-        self.events.push_back(Event::Rejected {
-            remote,
-            identity,
-            reason,
-        });
+        self.events.push_back(Event::Rejected { remote, identity, reason });
     }
 
     /// Finishes processing an IKE SA. SAs are taken out of the SA table while they are processed.
@@ -295,10 +283,7 @@ impl Responder {
         self.by_spi.remove(&sa.responder_spi);
         if let Some(identity) = sa.identity {
             self.peers.remove(&identity, sa.serial);
-            self.events.push_back(Event::Closed {
-                ike_sa: IkeSaHandle(sa.serial),
-                identity,
-            });
+            self.events.push_back(Event::Closed { ike_sa: IkeSaHandle(sa.serial), identity });
         }
     }
 
@@ -325,9 +310,7 @@ impl Responder {
             return;
         };
         if !header.flags.is_response()
-            && self
-                .error_rate_limiter
-                .try_acquire(now, &self.config.limits)
+            && self.error_rate_limiter.try_acquire(now, &self.config.limits)
         {
             let notify = Notify::without_data(NotifyType::INVALID_MAJOR_VERSION);
             self.send_unencrypted_notify(reply_path, &header, notify);
@@ -344,9 +327,7 @@ impl Responder {
             || exchange == ExchangeType::IKE_INTERMEDIATE;
         if ike
             && !header.flags.is_response()
-            && self
-                .error_rate_limiter
-                .try_acquire(now, &self.config.limits)
+            && self.error_rate_limiter.try_acquire(now, &self.config.limits)
         {
             self.send_unencrypted_notify(
                 reply_path,
@@ -360,10 +341,7 @@ impl Responder {
 impl ErrorRateLimiter {
     fn try_acquire(&mut self, now: Instant, limits: &Limits) -> bool {
         if now.saturating_duration_since(self.window_start) >= Duration::from_secs(1) {
-            *self = Self {
-                window_start: now,
-                sent: 0,
-            };
+            *self = Self { window_start: now, sent: 0 };
         }
         let allowed = self.sent < limits.invalid_ike_spi_per_second;
         self.sent += u32::from(allowed);

@@ -54,9 +54,7 @@ impl ExitError {
 
 fn run_probe(arguments: ProbeArguments) -> Result<(), ExitError> {
     let socket = match arguments.config {
-        Some(path) => Config::load(&path)
-            .map_err(ExitError::usage_error)?
-            .control_socket(),
+        Some(path) => Config::load(&path).map_err(ExitError::usage_error)?.control_socket(),
         None => (host::control_socket().filter(|_| arguments.socket == default_socket()))
             .unwrap_or(arguments.socket),
     };
@@ -158,10 +156,7 @@ fn run(arguments: RunArguments) -> Result<(), ExitError> {
         memory_locked = hardening.memory_locked,
         "firewall rules active, starting"
     );
-    let options = RunOptions {
-        remove_firewall: arguments.remove_guard,
-        ..RunOptions::default()
-    };
+    let options = RunOptions { remove_firewall: arguments.remove_guard, ..RunOptions::default() };
     let credential_watcher = CredentialWatcher::new(&config);
     build_tokio_runtime()?.block_on(async {
         let (trigger, shutdown) =
@@ -217,9 +212,7 @@ fn classify_error(error: RunError) -> ExitError {
 /// Runs the member for a pod.
 fn run_pod() -> Result<(), ExitError> {
     // Unblock all signals, because this process may have inherited the node agent's signal mask.
-    SigSet::empty()
-        .thread_set_mask()
-        .map_err(ExitError::runtime_error)?;
+    SigSet::empty().thread_set_mask().map_err(ExitError::runtime_error)?;
     let mut pod_env = PodEnvironment::from_environment().map_err(ExitError::usage_error)?;
     if pod_env.on_node.is_some() {
         pod_env.state_dir =
@@ -283,12 +276,12 @@ fn enrol_and_run(
     build_tokio_runtime()?.block_on(async {
         let (trigger, shutdown) =
             Shutdown::with_signal_handlers().map_err(ExitError::runtime_error)?;
-        pod::run(pod_env, installed, own_data_path, trigger, shutdown)
-            .await
-            .map_err(|error| match error {
+        pod::run(pod_env, installed, own_data_path, trigger, shutdown).await.map_err(|error| {
+            match error {
                 PodError::Run(error) => classify_error(error),
                 other => ExitError::runtime_error(other),
-            })
+            }
+        })
     })
 }
 
@@ -313,22 +306,14 @@ fn run_check(path: &Path, files_only: bool) -> Result<(), ExitError> {
         }
     }
     print_output(format_args!("{}: valid\n", path.display()))?;
-    for warning in certificate_warnings
-        .into_iter()
-        .chain(check::collect_warnings(&config))
-    {
+    for warning in certificate_warnings.into_iter().chain(check::collect_warnings(&config)) {
         print_output(format_args!("warning: {warning}\n"))?;
     }
     if files_only {
         return Ok(());
     }
-    for obstacle in check::run_preflight_checks(&config)
-        .into_iter()
-        .chain(obstacles)
-    {
-        print_output(format_args!(
-            "warning: `run` would fail on this host: {obstacle}\n"
-        ))?;
+    for obstacle in check::run_preflight_checks(&config).into_iter().chain(obstacles) {
+        print_output(format_args!("warning: `run` would fail on this host: {obstacle}\n"))?;
     }
     if let Some(warning) = build_tokio_runtime()?.block_on(check_route_dependency(&config)) {
         print_output(format_args!("warning: {warning}\n"))?;
@@ -365,16 +350,14 @@ fn run_cleanup(path: &Path) -> Result<(), ExitError> {
         &config.network,
         &config.tun_device,
     );
-    build_tokio_runtime()?
-        .block_on(removed)
-        .map_err(|error| match error {
-            KernelError::Network(NetworkError::Open(_)) => ExitError::usage_error(error),
-            _ => ExitError::runtime_error(error),
-        })?;
+    build_tokio_runtime()?.block_on(removed).map_err(|error| match error {
+        KernelError::Network(NetworkError::Open(_)) => ExitError::usage_error(error),
+        _ => ExitError::runtime_error(error),
+    })?;
     match std::fs::remove_file(&socket) {
-        Err(error) if error.kind() != std::io::ErrorKind::NotFound => Err(
-            ExitError::runtime_error(format!("{}: {error}", socket.display())),
-        ),
+        Err(error) if error.kind() != std::io::ErrorKind::NotFound => {
+            Err(ExitError::runtime_error(format!("{}: {error}", socket.display())))
+        }
         Ok(()) | Err(_) => Ok(()),
     }
 }
@@ -402,9 +385,9 @@ fn run_reachability_probe(arguments: ReachabilityArguments) -> Result<(), ExitEr
 fn resolve_control_socket_path(member: &MemberArgs) -> Result<PathBuf, ExitError> {
     match (&member.socket, &member.config) {
         (Some(socket), _) => Ok(socket.clone()),
-        (None, Some(path)) => Ok(Config::load(path)
-            .map_err(ExitError::usage_error)?
-            .control_socket()),
+        (None, Some(path)) => {
+            Ok(Config::load(path).map_err(ExitError::usage_error)?.control_socket())
+        }
         (None, None) => host::control_socket().ok_or_else(|| {
             ExitError::usage_error("no member selected; give --config FILE or --socket PATH")
         }),

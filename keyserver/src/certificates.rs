@@ -26,10 +26,7 @@ pub fn read_certificate_dates(path: &Path, renew_before: u64) -> Option<Certific
     let expiry = validity.not_after.timestamp();
     let half = (expiry - validity.not_before.timestamp()) / 2;
     let remaining = i64::try_from(renew_before).unwrap_or(i64::MAX).min(half);
-    Some(CertificateDates {
-        renewal: expiry - remaining,
-        expiry,
-    })
+    Some(CertificateDates { renewal: expiry - remaining, expiry })
 }
 
 /// Returns the expiry time of the peer's leaf certificate. Ignores the rest of the chain, which may
@@ -42,16 +39,12 @@ pub fn peer_certificate_expiry(chain: Option<&[CertificateDer<'_>]>) -> Instant 
     let Some(leaf) = chain.and_then(<[_]>::first) else {
         return now;
     };
-    let expiry = X509Certificate::from_der(leaf)
-        .ok()
-        .and_then(|(_, certificate)| {
-            u64::try_from(certificate.validity().not_after.timestamp()).ok()
-        });
+    let expiry = X509Certificate::from_der(leaf).ok().and_then(|(_, certificate)| {
+        u64::try_from(certificate.validity().not_after.timestamp()).ok()
+    });
     let remaining =
         |expiry| Duration::from_secs(expiry).saturating_sub(runtime::clock::since_epoch());
-    now + expiry
-        .map_or(MAX_CERTIFICATE_VALIDITY, remaining)
-        .min(MAX_CERTIFICATE_VALIDITY)
+    now + expiry.map_or(MAX_CERTIFICATE_VALIDITY, remaining).min(MAX_CERTIFICATE_VALIDITY)
 }
 
 /// Returns whether the peer's leaf certificate allows the `serverAuth` extended key usage
@@ -105,9 +98,6 @@ mod tests {
                 Some(CertificateDates { renewal, expiry })
             );
         }
-        assert_eq!(
-            read_certificate_dates(&directory.path().join("absent.pem"), 0),
-            None
-        );
+        assert_eq!(read_certificate_dates(&directory.path().join("absent.pem"), 0), None);
     }
 }

@@ -78,10 +78,7 @@ impl EnvironmentSettings {
     /// Reads the environment variables of this process. An empty variable is treated as unset.
     pub fn from_env() -> Self {
         let variable = |name| std::env::var(name).ok().filter(|value| !value.is_empty());
-        Self {
-            name: variable("GETVPN_NAME"),
-            addresses: variable("GETVPN_ADDRESSES"),
-        }
+        Self { name: variable("GETVPN_NAME"), addresses: variable("GETVPN_ADDRESSES") }
     }
 }
 
@@ -151,11 +148,7 @@ impl Config {
     ) -> Result<Self, ConfigError> {
         let file: KeyServerConfig = parse(text, path)?;
         let resolved = resolve_settings(&file, environment).map_err(|(field, message)| {
-            ConfigError::Field {
-                path: path.to_owned(),
-                field,
-                message,
-            }
+            ConfigError::Field { path: path.to_owned(), field, message }
         })?;
         let directory = path.parent().unwrap_or(Path::new(""));
         let resolve_path = |path: PathBuf| directory.join(path);
@@ -237,10 +230,9 @@ impl Config {
     /// Returns how many seconds before expiry a certificate is due for renewal. Uses the default of
     /// [`MetricsConfig::certificate_renew_before_seconds`] if metrics are disabled.
     pub fn certificate_renew_before_seconds(&self) -> u64 {
-        self.metrics
-            .map_or_else(default_certificate_renew_before, |metrics| {
-                metrics.certificate_renew_before_seconds
-            })
+        self.metrics.map_or_else(default_certificate_renew_before, |metrics| {
+            metrics.certificate_renew_before_seconds
+        })
     }
 
     /// Returns the names of the configured key servers as a comma-separated list.
@@ -277,10 +269,8 @@ fn default_admin_address(listen: SocketAddr, raft_address: &str) -> String {
 }
 
 fn read_config_file(path: &Path) -> Result<Zeroizing<String>, ConfigError> {
-    runtime::text::read(path).map_err(|error| ConfigError::File {
-        path: path.to_owned(),
-        cause: error.to_string(),
-    })
+    runtime::text::read(path)
+        .map_err(|error| ConfigError::File { path: path.to_owned(), cause: error.to_string() })
 }
 
 fn parse<T: DeserializeOwned>(text: &str, path: &Path) -> Result<T, ConfigError> {

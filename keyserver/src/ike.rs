@@ -34,11 +34,7 @@ pub enum IkeError {
         reason: &'static str,
     },
     #[error("authentication.certificate.{field}: {}: {cause}", path.display())]
-    Certificate {
-        field: &'static str,
-        path: PathBuf,
-        cause: String,
-    },
+    Certificate { field: &'static str, path: PathBuf, cause: String },
 }
 
 /// Credentials for authenticating G-IKEv2 and GDOI registrations.
@@ -80,11 +76,7 @@ pub fn load_credentials(config: &Config) -> Result<Credentials, IkeError> {
         && let Err(error) = own.check_identity(&identity)
         && error.is_parse_error_or_key_mismatch()
     {
-        return Err(build_certificate_error(
-            "chainFile",
-            &files.chain_file,
-            error,
-        ));
+        return Err(build_certificate_error("chainFile", &files.chain_file, error));
     }
     // Use the certificate for GDOI only if it has an RSA key. GDOI supports no other key type.
     let gdoi_certificate = certificate.as_ref().zip(key).and_then(|(own, key)| {
@@ -96,10 +88,7 @@ pub fn load_credentials(config: &Config) -> Result<Credentials, IkeError> {
             pre_shared_keys: shared().map(|keys| -> Box<dyn PreSharedKeys> { Box::new(keys) }),
             certificate,
         },
-        gdoi: GdoiCredentials {
-            keys: keys.unwrap_or_default(),
-            certificate: gdoi_certificate,
-        },
+        gdoi: GdoiCredentials { keys: keys.unwrap_or_default(), certificate: gdoi_certificate },
     })
 }
 
@@ -153,11 +142,8 @@ fn build_local_identity(
     identity: &IdentityPattern,
     certificate: Option<&CertificateCredentials>,
 ) -> Result<Identification, IkeError> {
-    let to_error = |reason| IkeError::Identity {
-        field: "identity",
-        identity: identity.to_string(),
-        reason,
-    };
+    let to_error =
+        |reason| IkeError::Identity { field: "identity", identity: identity.to_string(), reason };
     match identity.kind {
         IdentityKind::DistinguishedName => {
             let own = certificate.ok_or_else(|| {
@@ -180,9 +166,7 @@ fn convert_to_ike_identity(identity: &IdentityPattern) -> Result<Identification,
         return Err("expected a single identity, not a wildcard pattern");
     }
     match identity.kind {
-        IdentityKind::Fqdn => Ok(Identification::from_fqdn(
-            &identity.value.to_ascii_lowercase(),
-        )),
+        IdentityKind::Fqdn => Ok(Identification::from_fqdn(&identity.value.to_ascii_lowercase())),
         IdentityKind::KeyId => Ok(Identification::from_key_id(identity.value.as_bytes())),
         IdentityKind::Address => identity
             .value
@@ -230,11 +214,7 @@ fn read_certificate_chain(field: &'static str, path: &Path) -> Result<Vec<Vec<u8
 }
 
 fn build_certificate_error(field: &'static str, path: &Path, cause: impl Display) -> IkeError {
-    IkeError::Certificate {
-        field,
-        path: path.to_owned(),
-        cause: cause.to_string(),
-    }
+    IkeError::Certificate { field, path: path.to_owned(), cause: cause.to_string() }
 }
 
 /// Pre-shared keys by identity.
@@ -261,10 +241,7 @@ impl PskTable {
                     identity: entry.identity.to_string(),
                     reason,
                 };
-                keys.insert(
-                    convert_to_ike_identity(&entry.identity).map_err(to_error)?,
-                    key,
-                )
+                keys.insert(convert_to_ike_identity(&entry.identity).map_err(to_error)?, key)
             };
             if previous.is_some() {
                 return Err(IkeError::Duplicate {
@@ -320,23 +297,12 @@ mod tests {
             format!("- {{ identity: {{ type: FQDN, value: M-1.member }}, key: {key} }}\n"),
         )
         .expect("written");
-        let table = PskTable::load(&path)
-            .map_err(|error| error.to_string())
-            .expect("loads");
-        let found = table
-            .find_pre_shared_key(&Identification::from_fqdn("m-1.MEMBER"))
-            .expect("known");
+        let table = PskTable::load(&path).map_err(|error| error.to_string()).expect("loads");
+        let found =
+            table.find_pre_shared_key(&Identification::from_fqdn("m-1.MEMBER")).expect("known");
         assert_eq!(found.as_bytes(), [11; 32]);
-        assert!(
-            table
-                .find_pre_shared_key(&Identification::from_fqdn("m-2.member"))
-                .is_none()
-        );
-        assert!(
-            table
-                .find_pre_shared_key(&Identification::from_key_id(b"m-1.member"))
-                .is_none()
-        );
+        assert!(table.find_pre_shared_key(&Identification::from_fqdn("m-2.member")).is_none());
+        assert!(table.find_pre_shared_key(&Identification::from_key_id(b"m-1.member")).is_none());
     }
 
     #[test]
@@ -349,15 +315,9 @@ mod tests {
         };
         let text = entry("edge.wan.member.getvpn", "0b") + &entry("*.wan.member.getvpn", "0c");
         std::fs::write(&path, text).expect("written");
-        let table = PskTable::load(&path)
-            .map_err(|error| error.to_string())
-            .expect("loads");
+        let table = PskTable::load(&path).map_err(|error| error.to_string()).expect("loads");
         let first = |name: &str| {
-            Some(
-                table
-                    .find_pre_shared_key(&Identification::from_fqdn(name))?
-                    .as_bytes()[0],
-            )
+            Some(table.find_pre_shared_key(&Identification::from_fqdn(name))?.as_bytes()[0])
         };
         assert_eq!(first("web-0.wan.member.getvpn"), Some(12));
         assert_eq!(first("Edge.wan.member.getvpn"), Some(11));
@@ -395,10 +355,7 @@ mod tests {
         let directory = tempfile::tempdir().expect("temporary directory");
         let path = directory.path().join("psk.yaml");
         let entry = |name: &str| {
-            format!(
-                "- {{ identity: {{ type: FQDN, value: {name} }}, key: {} }}\n",
-                "0b".repeat(32)
-            )
+            format!("- {{ identity: {{ type: FQDN, value: {name} }}, key: {} }}\n", "0b".repeat(32))
         };
         std::fs::write(&path, entry("m-1") + &entry("M-1")).expect("written");
         let error = PskTable::load(&path).err().expect("two keys");

@@ -18,10 +18,9 @@ pub(crate) fn message_for_audit_event(event: &AuditEvent) -> &'static Message {
         AuditEvent::MemberAhead { .. } => &MEMBER_AHEAD,
         AuditEvent::RegistrationDenied { .. } => &REGISTRATION_REFUSED,
         AuditEvent::Authenticated { .. } => &AUTHENTICATED,
-        AuditEvent::Rejected {
-            reason: RejectReason::Authentication(_),
-            ..
-        } => &AUTHENTICATION_FAILED,
+        AuditEvent::Rejected { reason: RejectReason::Authentication(_), .. } => {
+            &AUTHENTICATION_FAILED
+        }
         AuditEvent::RejectedGdoi {
             reason:
                 gdoi::responder::RejectReason::Authentication
@@ -29,10 +28,7 @@ pub(crate) fn message_for_audit_event(event: &AuditEvent) -> &'static Message {
             ..
         } => &AUTHENTICATION_FAILED,
         AuditEvent::Rejected { .. } | AuditEvent::RejectedGdoi { .. } => &REJECTED,
-        AuditEvent::Left {
-            policy_unusable: true,
-            ..
-        } => &POLICY_UNUSABLE,
+        AuditEvent::Left { policy_unusable: true, .. } => &POLICY_UNUSABLE,
         AuditEvent::Left { .. } => &MEMBER_LEFT,
         AuditEvent::CertificateExpired { .. } => &CERTIFICATE_EXPIRED,
         AuditEvent::Removed { .. } => &MEMBERS_REMOVED,

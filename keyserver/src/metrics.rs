@@ -154,9 +154,7 @@ certificate_renewal: builder.register_default("certificate_renewal_timestamp_sec
         };
         for (state, count) in [("reachable", reachable), ("unreachable", unreachable)] {
             let label = ReachabilityLabel { state };
-            self.voters
-                .get_or_create(&label)
-                .set(saturating_cast_to_i64(count));
+            self.voters.get_or_create(&label).set(saturating_cast_to_i64(count));
         }
     }
 
@@ -170,10 +168,7 @@ certificate_renewal: builder.register_default("certificate_renewal_timestamp_sec
                 (&self.peer_bytes, "sent", stats.bytes_sent),
                 (&self.peer_bytes, "received", stats.bytes_received),
             ] {
-                let label = PeerLabel {
-                    peer: peer.clone(),
-                    direction,
-                };
+                let label = PeerLabel { peer: peer.clone(), direction };
                 let counter = family.get_or_create(&label);
                 counter.inc_by(count.saturating_sub(counter.get()));
             }
@@ -193,13 +188,8 @@ certificate_renewal: builder.register_default("certificate_renewal_timestamp_sec
         self.next_rekey.clear();
         self.traffic_key_expiry.clear();
         for group in groups {
-            let label = GroupLabel {
-                group: group.name.clone(),
-            };
-            let info = GroupInfoLabel {
-                group: group.name.clone(),
-                group_id: group.group_id,
-            };
+            let label = GroupLabel { group: group.name.clone() };
+            let info = GroupInfoLabel { group: group.name.clone(), group_id: group.group_id };
             self.group_info.get_or_create(&info).set(1);
             let capacity = group.sender_ids_capacity;
             let free = capacity.saturating_sub(group.sender_ids_used);
@@ -236,24 +226,15 @@ mod tests {
     fn metrics_are_exported_with_prefix() {
         let (metrics, registry) = Metrics::new();
         metrics.primary.set(1);
-        metrics
-            .registration_rejected
-            .get_or_create(&ReasonLabel { reason: "identity" })
-            .inc();
+        metrics.registration_rejected.get_or_create(&ReasonLabel { reason: "identity" }).inc();
         metrics.update_voter_metrics(Some((2, 1)));
-        let stats = TrafficStats {
-            messages_received: 3,
-            ..TrafficStats::default()
-        };
+        let stats = TrafficStats { messages_received: 3, ..TrafficStats::default() };
         for _ in 0..2 {
             metrics.update_peer_metrics(&[("ks-1".to_owned(), stats)]);
         }
         let mut text = String::new();
         prometheus_client::encoding::text::encode(&mut text, &registry).expect("encodes");
-        assert!(
-            text.contains("getvpn_keyserver_voters{state=\"unreachable\"} 1\n"),
-            "{text}"
-        );
+        assert!(text.contains("getvpn_keyserver_voters{state=\"unreachable\"} 1\n"), "{text}");
         let messages =
             "getvpn_keyserver_peer_messages_total{peer=\"ks-1\",direction=\"received\"} 3\n";
         assert!(text.contains(messages), "{text}");

@@ -40,9 +40,8 @@ pub(crate) fn set_multicast_options(
             let name_or_address = name.map_or_else(|| local.to_string(), str::to_owned);
             let name = find_interface(&name_or_address, |found| {
                 let address = found.address.as_ref()?.as_sockaddr_in6()?;
-                let chosen = name.map_or(IpAddr::V6(address.ip()) == local, |name| {
-                    found.interface_name == name
-                });
+                let chosen = name
+                    .map_or(IpAddr::V6(address.ip()) == local, |name| found.interface_name == name);
                 chosen.then(|| found.interface_name.clone())
             })?;
             socket.set_multicast_if_v6(nix::net::if_::if_nametoindex(name.as_str())?)?;
@@ -77,25 +76,17 @@ mod tests {
     #[tokio::test]
     async fn multicast_uses_configured_interface() {
         let any = UdpSocket::bind("0.0.0.0:0").await.expect("a socket");
-        let options = |interface| MulticastOptions {
-            hop_limit: 9,
-            interface,
-        };
+        let options = |interface| MulticastOptions { hop_limit: 9, interface };
         set_multicast_options(&any, Ipv4Addr::UNSPECIFIED.into(), options(Some("lo")))
             .expect("lo exists");
         let socket = SockRef::from(&any);
         assert_eq!(
-            (
-                socket.multicast_if_v4().ok(),
-                socket.multicast_ttl_v4().ok()
-            ),
+            (socket.multicast_if_v4().ok(), socket.multicast_ttl_v4().ok()),
             (Some(Ipv4Addr::LOCALHOST), Some(9))
         );
         let result =
             set_multicast_options(&any, Ipv4Addr::LOCALHOST.into(), options(Some("nowhere0")));
-        let message = result
-            .expect_err("the interface does not exist")
-            .to_string();
+        let message = result.expect_err("the interface does not exist").to_string();
         assert!(message.contains("`nowhere0`"), "{message}");
     }
 }

@@ -117,10 +117,8 @@ pub async fn run(path: &Path) -> Result<StopReason, ProcessError> {
     let sources = CredentialWatchers::new(&config);
     let credentials = Credentials::load(&config)?;
     let (renew_before, renew_before_rx) = watch::channel(config.certificate_renew_before_seconds());
-    let certificate_metrics = CertificateMetrics {
-        metrics: metrics.clone(),
-        renew_before: renew_before_rx,
-    };
+    let certificate_metrics =
+        CertificateMetrics { metrics: metrics.clone(), renew_before: renew_before_rx };
     sources.update_metrics(&certificate_metrics);
     let mut tasks = JoinSet::new();
     if let Some(endpoint) = config.metrics {
@@ -137,11 +135,8 @@ pub async fn run(path: &Path) -> Result<StopReason, ProcessError> {
         .await
         .map_err(|error| ProcessError::Environment(error.to_string()))??;
     tracing::info!(node = format!("{:016x}", store.node_id()), incarnation = ?store.identity().incarnation, "store opened");
-    let sockets = Sockets::bind(
-        &config.ike.addresses,
-        config.ike.port,
-        config.ike.nat_traversal_port,
-    )?;
+    let sockets =
+        Sockets::bind(&config.ike.addresses, config.ike.port, config.ike.nat_traversal_port)?;
     let admin_listener = admin::bind_listener(config.admin.listen).await?;
 
     let (runner_handle, request_rx) = RunnerHandle::channel();
@@ -158,12 +153,7 @@ pub async fn run(path: &Path) -> Result<StopReason, ProcessError> {
     let (peer_server, server_tls) = watch::channel(Arc::new(credentials.peer_server));
     let (peer_client, client_tls) = watch::channel(Arc::new(credentials.peer_client));
     let (admin, admin_tls) = watch::channel(Arc::new(credentials.admin));
-    let credential_senders = CredentialSenders {
-        peer_server,
-        peer_client,
-        admin,
-        ike,
-    };
+    let credential_senders = CredentialSenders { peer_server, peer_client, admin, ike };
 
     let failure = store.watch_failure();
     let settings = ConsensusSettings {
@@ -187,17 +177,9 @@ pub async fn run(path: &Path) -> Result<StopReason, ProcessError> {
         admin::build_router(runner_handle.clone(), config.admin.access.clone()),
         shutdown.clone(),
     ));
-    let RaftHandle {
-        role,
-        wait_reason: waiting,
-        ..
-    } = &consensus.handle;
+    let RaftHandle { role, wait_reason: waiting, .. } = &consensus.handle;
     let (role, waiting) = (role.clone(), waiting.subscribe());
-    tasks.spawn(readiness::update_readiness_on_role_change(
-        health.clone(),
-        role,
-        waiting,
-    ));
+    tasks.spawn(readiness::update_readiness_on_role_change(health.clone(), role, waiting));
     // The file watchers never finish. Keep them out of the task set that shutdown waits for.
     let mut watchers = JoinSet::new();
     watchers.spawn(reload::watch_config(
@@ -243,9 +225,7 @@ pub async fn run(path: &Path) -> Result<StopReason, ProcessError> {
     }
     let evictions = match outcome {
         Ok(StopReason::Diverged) => {
-            let evictions = runner_handle
-                .call(|runner, _| runner.core.evictions())
-                .await;
+            let evictions = runner_handle.call(|runner, _| runner.core.evictions()).await;
             Some(evictions.map_err(|error| ProcessError::Runner(error.message))?)
         }
         _ => None,
@@ -260,9 +240,7 @@ pub async fn run(path: &Path) -> Result<StopReason, ProcessError> {
     if let (Ok(StopReason::Recovery), Some((membership, evictions))) = (&outcome, requested) {
         log_event!(&messages::RECOVERY_STARTED);
         store.save_evictions(&evictions).await?;
-        store
-            .force_membership(membership, runtime::clock::since_epoch().as_secs())
-            .await?;
+        store.force_membership(membership, runtime::clock::since_epoch().as_secs()).await?;
     }
     tracing::info!("key server stopped");
     outcome

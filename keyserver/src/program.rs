@@ -24,10 +24,7 @@ pub fn main() -> ExitCode {
     }
     // Enable the audit trail unless the log filter configures it explicitly.
     if !arguments.log.log.contains(AUDIT_LOG_TARGET) {
-        arguments
-            .log
-            .log
-            .push_str(&format!(",{AUDIT_LOG_TARGET}=info"));
+        arguments.log.log.push_str(&format!(",{AUDIT_LOG_TARGET}=info"));
     }
     if let Err(error) = runtime::logging::init("keyserver", &arguments.log) {
         runtime::print_error!("keyserver: {error}");
@@ -67,10 +64,8 @@ fn run(path: &std::path::Path) -> Result<(), ProcessError> {
             "memory is not locked: keys may reach swap; set the memlock limit to unlimited or run without swap"
         );
     }
-    let executor = tokio::runtime::Builder::new_multi_thread()
-        .enable_all()
-        .build()
-        .map_err(|error| {
+    let executor =
+        tokio::runtime::Builder::new_multi_thread().enable_all().build().map_err(|error| {
             ProcessError::Environment(format!("cannot start the Tokio runtime: {error}"))
         })?;
     match executor.block_on(process::run(path))? {
@@ -78,9 +73,7 @@ fn run(path: &std::path::Path) -> Result<(), ProcessError> {
         StopReason::Diverged | StopReason::MachineRestored | StopReason::Recovery => {
             drop(executor);
             let error = reexec_process();
-            Err(ProcessError::Stopped(format!(
-                "cannot restart the key server process: {error}"
-            )))
+            Err(ProcessError::Stopped(format!("cannot restart the key server process: {error}")))
         }
     }
 }

@@ -124,10 +124,7 @@ impl StableEncoding for Vote {
     }
 
     fn from_record((term, node_id, committed): SerializedVote) -> Result<Self, RecordDecodeError> {
-        Ok(Self {
-            leader_id: CommittedLeaderId { term, node_id },
-            committed,
-        })
+        Ok(Self { leader_id: CommittedLeaderId { term, node_id }, committed })
     }
 }
 
@@ -175,11 +172,7 @@ impl StableEncoding for Entry {
 }
 
 impl StableEncoding for SnapshotMeta {
-    type Record = (
-        Option<SerializedLogId>,
-        Option<SerializedLogId>,
-        SerializedMembership,
-    );
+    type Record = (Option<SerializedLogId>, Option<SerializedLogId>, SerializedMembership);
 
     fn to_record(&self) -> Self::Record {
         let stored = &self.last_membership;
@@ -188,10 +181,8 @@ impl StableEncoding for SnapshotMeta {
     }
 
     fn from_record((last, since, membership): Self::Record) -> Result<Self, RecordDecodeError> {
-        let (since, membership) = (
-            StableEncoding::from_record(since)?,
-            StableEncoding::from_record(membership)?,
-        );
+        let (since, membership) =
+            (StableEncoding::from_record(since)?, StableEncoding::from_record(membership)?);
         Ok(Self {
             last_log_id: StableEncoding::from_record(last)?,
             last_membership: StoredMembership::new(since, membership),
@@ -296,11 +287,7 @@ impl StableEncoding for TransferLeaderRequest<Types> {
     }
 
     fn from_record((from, to, last): Self::Record) -> Result<Self, RecordDecodeError> {
-        Ok(Self::new(
-            Vote::from_record(from)?,
-            to,
-            StableEncoding::from_record(last)?,
-        ))
+        Ok(Self::new(Vote::from_record(from)?, to, StableEncoding::from_record(last)?))
     }
 }
 
@@ -360,10 +347,7 @@ mod tests {
     fn retired_nodes_round_trip() {
         let node = KeyServerNode {
             name: "ks-0".to_owned(),
-            retired: vec![RemovedNode {
-                node_id: 7,
-                name: "ks-2".to_owned(),
-            }],
+            retired: vec![RemovedNode { node_id: 7, name: "ks-2".to_owned() }],
             ..KeyServerNode::default()
         };
         let membership = Membership::new(vec![BTreeSet::from([1])], BTreeMap::from([(1, node)]))

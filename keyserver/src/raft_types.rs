@@ -49,10 +49,7 @@ pub type Metrics = openraft::RaftMetrics<Types>;
 /// Returns whether a node has acknowledged a Raft heartbeat within the given duration. Returns
 /// `false` if this node is not the leader.
 pub(crate) fn has_recent_heartbeat_ack(metrics: &Metrics, id: NodeId, window: Duration) -> bool {
-    let last_ack = metrics
-        .heartbeat
-        .as_ref()
-        .and_then(|all| all.get(&id)?.as_ref());
+    let last_ack = metrics.heartbeat.as_ref().and_then(|all| all.get(&id)?.as_ref());
     last_ack.is_some_and(|at| at.elapsed() < window)
 }
 
@@ -219,9 +216,6 @@ mod tests {
         let command = CommandBytes::new(vec![7; 300]);
         let wire = postcard::to_stdvec(&command).expect("encodes");
         assert_eq!(wire.len(), 302);
-        assert_eq!(
-            postcard::from_bytes::<CommandBytes>(&wire).expect("decodes"),
-            command
-        );
+        assert_eq!(postcard::from_bytes::<CommandBytes>(&wire).expect("decodes"), command);
     }
 }

@@ -227,32 +227,22 @@ impl Runner {
         let role = handle.role.borrow_and_update().clone();
         let mut verdict = Verdict::KeepKeys;
         let role = match role {
-            Role::Primary {
-                term,
-                required_resets,
-                ..
-            } => {
+            Role::Primary { term, required_resets, .. } => {
                 if required_resets > self.requested_resets {
                     verdict = Verdict::ReplaceKeys;
                 }
                 (self.primary_term, self.requested_resets) = (term, required_resets);
                 server::Role::Primary
             }
-            Role::Replica {
-                primary: Some(primary),
-            } => server::Role::Secondary {
-                primary: Some(primary.name),
-            },
+            Role::Replica { primary: Some(primary) } => {
+                server::Role::Secondary { primary: Some(primary.name) }
+            }
             Role::Replica { primary: None } | Role::Joining => server::Role::NoQuorum,
         };
-        let (primary, quorum) = (
-            role == server::Role::Primary,
-            role != server::Role::NoQuorum,
-        );
+        let (primary, quorum) = (role == server::Role::Primary, role != server::Role::NoQuorum);
         self.metrics.primary.set(primary.into());
         self.metrics.quorum.set(quorum.into());
-        self.core
-            .handle_role_update(runtime::clock::now(), role, verdict, &mut entropy::fill);
+        self.core.handle_role_update(runtime::clock::now(), role, verdict, &mut entropy::fill);
     }
 
     /// Detects whether this host was suspended, by comparing the system clocks. Reports the result
@@ -260,8 +250,7 @@ impl Runner {
     fn detect_suspension(&mut self) {
         let clocks = ClockSnapshot::capture();
         let suspended_for = clocks.estimate_suspend_duration(&self.clocks);
-        self.core
-            .handle_clock_jump(clocks.monotonic, suspended_for, &mut entropy::fill);
+        self.core.handle_clock_jump(clocks.monotonic, suspended_for, &mut entropy::fill);
         self.clocks = clocks;
     }
 
@@ -271,8 +260,7 @@ impl Runner {
         let unix_ms = current_unix_time_ms();
         for datagram in take_datagram_batch(first, || self.sockets.try_receive()) {
             if is_first_registration_message(&datagram.bytes) {
-                self.audit_log
-                    .record_registration_start(now, datagram.remote);
+                self.audit_log.record_registration_start(now, datagram.remote);
             }
             self.core.handle_datagram(
                 now,
@@ -294,10 +282,7 @@ impl Runner {
         let now = runtime::clock::now();
         let application_status = StateMachineStatus {
             is_witness: self.core.is_witness(),
-            accepting_term: self
-                .core
-                .accepts_forwarded_commands()
-                .then_some(self.primary_term),
+            accepting_term: self.core.accepts_forwarded_commands().then_some(self.primary_term),
         };
         send_if_changed(&self.application_status, application_status);
         if self.has_saved_evictions && !self.core.is_restoring_evictions() {
@@ -309,8 +294,7 @@ impl Runner {
             tokio::spawn(async move { store.save_evictions(&[]).await });
         }
         while let Some(proposal) = self.core.poll_proposal() {
-            self.audit_log
-                .record_proposal(now, &proposal.command.action, &self.core);
+            self.audit_log.record_proposal(now, &proposal.command.action, &self.core);
             self.spawn_raft_proposal(handle, proposal);
         }
         while let Some(transmit) = self.core.poll_transmit() {
@@ -318,10 +302,7 @@ impl Runner {
             let multicast = to.is_multicast().then(|| {
                 let (hop_limit, interface) =
                     self.core.find_multicast_options(to).unwrap_or((1, None));
-                MulticastOptions {
-                    hop_limit,
-                    interface,
-                }
+                MulticastOptions { hop_limit, interface }
             });
             self.sockets.send(&transmit, multicast);
         }
@@ -396,13 +377,10 @@ impl Runner {
         let (term, lag) = status::read_term_and_unapplied_count(&handle.raft);
         self.metrics.term.set(saturating_cast_to_i64(term));
         self.metrics.commit_lag.set(saturating_cast_to_i64(lag));
-        self.metrics
-            .update_voter_metrics(status::count_voters_by_reachability(handle));
-        self.metrics
-            .update_peer_metrics(&status::collect_peer_traffic_stats(handle));
+        self.metrics.update_voter_metrics(status::count_voters_by_reachability(handle));
+        self.metrics.update_peer_metrics(&status::collect_peer_traffic_stats(handle));
         let unix_seconds = runtime::clock::since_epoch().as_secs_f64();
-        self.metrics
-            .update_group_metrics(&self.group_statuses(now), unix_seconds);
+        self.metrics.update_group_metrics(&self.group_statuses(now), unix_seconds);
     }
 }
 
@@ -410,9 +388,7 @@ impl Runner {
 ///
 /// `next` is not called once the batch is full. An extra call would consume a datagram and lose it.
 fn take_datagram_batch<T>(first: T, next: impl FnMut() -> Option<T>) -> impl Iterator<Item = T> {
-    std::iter::once(first)
-        .chain(std::iter::from_fn(next))
-        .take(MAX_DATAGRAM_BATCH_SIZE)
+    std::iter::once(first).chain(std::iter::from_fn(next)).take(MAX_DATAGRAM_BATCH_SIZE)
 }
 
 fn current_unix_time_ms() -> u64 {

@@ -33,9 +33,8 @@ const RSA_ENCRYPTION_OID: ObjectIdentifier = ObjectIdentifier::new_unwrap("1.2.8
 const ED25519_OID: ObjectIdentifier = ObjectIdentifier::new_unwrap("1.3.101.112");
 /// DER prefix of an Ed25519 SubjectPublicKeyInfo (RFC 8410 §4). The 32-byte public key comes after
 /// this prefix.
-const ED25519_SPKI_PREFIX: [u8; 12] = [
-    0x30, 0x2a, 0x30, 0x05, 0x06, 0x03, 0x2b, 0x65, 0x70, 0x03, 0x21, 0x00,
-];
+const ED25519_SPKI_PREFIX: [u8; 12] =
+    [0x30, 0x2a, 0x30, 0x05, 0x06, 0x03, 0x2b, 0x65, 0x70, 0x03, 0x21, 0x00];
 
 /// A key that can sign rekeys.
 pub struct SigningKeyMaterial {
@@ -128,15 +127,11 @@ pub fn import(
     let (label, document) = SecretDocument::from_pem(encrypted_pem)
         .map_err(|error| SigningKeyError::Format(error.to_string()))?;
     if label != "ENCRYPTED PRIVATE KEY" {
-        return Err(SigningKeyError::Format(format!(
-            "unexpected PEM label {label}"
-        )));
+        return Err(SigningKeyError::Format(format!("unexpected PEM label {label}")));
     }
     let encrypted = EncryptedPrivateKeyInfoRef::from_der(document.as_bytes())
         .map_err(|error| SigningKeyError::Format(error.to_string()))?;
-    let document = encrypted
-        .decrypt(passphrase)
-        .map_err(|_| SigningKeyError::Decrypt)?;
+    let document = encrypted.decrypt(passphrase).map_err(|_| SigningKeyError::Decrypt)?;
     let info =
         PrivateKeyInfoRef::try_from(document.as_bytes()).map_err(|_| SigningKeyError::Decrypt)?;
     let algorithm = info.algorithm.oid;
@@ -167,10 +162,7 @@ fn build_rsa_key_material(
     key: &PrivateKey,
     der: &[u8],
 ) -> Result<SigningKeyMaterial, SigningKeyError> {
-    let public_key = key
-        .to_public_key()
-        .to_public_key_der()
-        .map_err(build_invalid_key_error)?;
+    let public_key = key.to_public_key().to_public_key_der().map_err(build_invalid_key_error)?;
     Ok(SigningKeyMaterial {
         algorithm: SignatureAlgorithm::RsaPss3072,
         private_key: Zeroizing::new(der.to_vec()),
@@ -272,33 +264,17 @@ mod tests {
         let (_, document) = pkcs8::Document::from_pem(&public).expect("a public key");
         assert_eq!(document.as_bytes(), key.public_key);
         let again = openssl(
-            &[
-                "pkcs8",
-                "-topk8",
-                "-v2",
-                "aes-256-cbc",
-                "-passout",
-                "env:PASSPHRASE",
-            ],
+            &["pkcs8", "-topk8", "-v2", "aes-256-cbc", "-passout", "env:PASSPHRASE"],
             &plain,
         );
-        assert_eq!(
-            import(&again, PASSPHRASE).expect("imported").public_key,
-            key.public_key
-        );
+        assert_eq!(import(&again, PASSPHRASE).expect("imported").public_key, key.public_key);
     }
 
     #[test]
     fn rejects_short_passphrase_and_non_pem_input() {
         let key = generate(SignatureAlgorithm::Ed25519).expect("generated");
-        assert!(matches!(
-            export(&key.private_key, "short"),
-            Err(SigningKeyError::Passphrase(5))
-        ));
-        assert!(matches!(
-            unwrap_error(import("no pem", PASSPHRASE)),
-            SigningKeyError::Format(_)
-        ));
+        assert!(matches!(export(&key.private_key, "short"), Err(SigningKeyError::Passphrase(5))));
+        assert!(matches!(unwrap_error(import("no pem", PASSPHRASE)), SigningKeyError::Format(_)));
     }
 
     // GET VPN row 205
@@ -307,9 +283,6 @@ mod tests {
         let small = PrivateKey::new(&mut KernelRandom, 1024).expect("generated");
         let der = small.to_pkcs8_der().expect("encoded");
         let pem = export(der.as_bytes(), PASSPHRASE).expect("exported");
-        assert!(matches!(
-            unwrap_error(import(&pem, PASSPHRASE)),
-            SigningKeyError::Size(1024)
-        ));
+        assert!(matches!(unwrap_error(import(&pem, PASSPHRASE)), SigningKeyError::Size(1024)));
     }
 }

@@ -72,10 +72,8 @@ impl Sockets {
         for address in expand_wildcards(addresses)? {
             for port in [port, nat_traversal_port] {
                 let address = SocketAddr::new(address, port);
-                let socket = bind(address).map_err(|error| UdpError::Bind {
-                    address,
-                    cause: error.to_string(),
-                })?;
+                let socket = bind(address)
+                    .map_err(|error| UdpError::Bind { address, cause: error.to_string() })?;
                 sockets.push((address, Arc::new(socket)));
             }
             if port != IKE_PORT {
@@ -95,11 +93,7 @@ impl Sockets {
         }
         Ok(Self {
             sockets,
-            wildcards: addresses
-                .iter()
-                .copied()
-                .filter(IpAddr::is_unspecified)
-                .collect(),
+            wildcards: addresses.iter().copied().filter(IpAddr::is_unspecified).collect(),
             send_failure_log_limiter: LogRateLimiter::default(),
             received,
             _readers: readers,
@@ -140,10 +134,7 @@ impl Sockets {
             return;
         };
         let (local, remote) = (transmit.local, transmit.remote);
-        match self
-            .send_failure_log_limiter
-            .try_acquire(runtime::clock::now())
-        {
+        match self.send_failure_log_limiter.try_acquire(runtime::clock::now()) {
             Some(left_out) => log_event!(&messages::SEND_FAILED, %local, %remote, %error, left_out),
             None => messages::SEND_FAILED.count(),
         }
@@ -213,11 +204,7 @@ fn expand_wildcards(addresses: &[IpAddr]) -> Result<Vec<IpAddr>, UdpError> {
 }
 
 fn bind(address: SocketAddr) -> io::Result<UdpSocket> {
-    let socket = Socket::new(
-        Domain::for_address(address),
-        Type::DGRAM,
-        Some(Protocol::UDP),
-    )?;
+    let socket = Socket::new(Domain::for_address(address), Type::DGRAM, Some(Protocol::UDP))?;
     if address.is_ipv6() {
         socket.set_only_v6(true)?;
     }
@@ -270,10 +257,7 @@ mod tests {
         let addresses = ["127.0.0.2", "127.0.0.3"].map(|text| text.parse().expect("address"));
         let mut sockets = Sockets::bind(&addresses, port, nat_traversal_port).expect("bound");
         for address in addresses {
-            client
-                .send_to(b"question", (address, port))
-                .await
-                .expect("sent");
+            client.send_to(b"question", (address, port)).await.expect("sent");
             let datagram = sockets.receive().await;
             assert_eq!(datagram.local, SocketAddr::new(address, port));
             let response = Transmit {
@@ -291,12 +275,8 @@ mod tests {
     // GET VPN row 57
     #[tokio::test]
     async fn binds_only_configured_addresses_unless_wildcard() {
-        let [
-            port,
-            nat_traversal_port,
-            other_port,
-            other_nat_traversal_port,
-        ] = [BASE_PORT + 2, BASE_PORT + 3, BASE_PORT + 4, BASE_PORT + 5];
+        let [port, nat_traversal_port, other_port, other_nat_traversal_port] =
+            [BASE_PORT + 2, BASE_PORT + 3, BASE_PORT + 4, BASE_PORT + 5];
         let own: IpAddr = "127.0.0.2".parse().expect("address");
         let send_request = async |address: IpAddr, port: u16| {
             let client = UdpSocket::bind("0.0.0.0:0").await.expect("bound");
@@ -327,9 +307,6 @@ mod tests {
         let Err(error) = Sockets::bind(&[address.ip()], address.port(), 4501) else {
             panic!("the port was taken");
         };
-        assert!(
-            error.to_string().contains(&format!("UDP {address}")),
-            "{error}"
-        );
+        assert!(error.to_string().contains(&format!("UDP {address}")), "{error}");
     }
 }

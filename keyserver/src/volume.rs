@@ -67,11 +67,8 @@ mod tests {
             !space(SUFFICIENT_FREE_DISK_BYTES, 100 * SUFFICIENT_FREE_DISK_BYTES).is_nearly_full()
         );
         assert!(
-            space(
-                SUFFICIENT_FREE_DISK_BYTES - 1,
-                100 * SUFFICIENT_FREE_DISK_BYTES
-            )
-            .is_nearly_full()
+            space(SUFFICIENT_FREE_DISK_BYTES - 1, 100 * SUFFICIENT_FREE_DISK_BYTES)
+                .is_nearly_full()
         );
         let message = space(1 << 19, 10 << 20).to_string();
         assert_eq!(
@@ -84,10 +81,8 @@ mod tests {
     fn missing_directory_uses_volume_of_nearest_ancestor() {
         let directory = tempfile::tempdir().expect("a directory");
         let later = directory.path().join("state").join("ks-0");
-        let (here, there) = (
-            DiskSpace::for_directory(directory.path()),
-            DiskSpace::for_directory(&later),
-        );
+        let (here, there) =
+            (DiskSpace::for_directory(directory.path()), DiskSpace::for_directory(&later));
         let size = |space: io::Result<DiskSpace>| space.expect("statvfs succeeds").size;
         assert_eq!(size(here), size(there));
     }

@@ -69,12 +69,9 @@ impl CommandError {
 }
 
 fn build_runtime() -> Result<tokio::runtime::Runtime, CommandError> {
-    tokio::runtime::Builder::new_current_thread()
-        .enable_all()
-        .build()
-        .map_err(|error| {
-            CommandError::usage_error(format!("cannot start the async runtime: {error}"))
-        })
+    tokio::runtime::Builder::new_current_thread().enable_all().build().map_err(|error| {
+        CommandError::usage_error(format!("cannot start the async runtime: {error}"))
+    })
 }
 
 pub(crate) fn run(arguments: Arguments) -> Result<ExitCode, CommandError> {

@@ -85,9 +85,7 @@ fn find_group_combinations<'a>(
         return Vec::new();
     }
     let mut found: Vec<Vec<&GroupPolicy>> = Vec::new();
-    let members = LabPlan::new(resources, None)
-        .map(|plan| plan.members)
-        .unwrap_or_default();
+    let members = LabPlan::new(resources, None).map(|plan| plan.members).unwrap_or_default();
     for member in members {
         let mut groups: Vec<&GroupPolicy> = Vec::new();
         for (index, _) in &member.memberships {
@@ -116,19 +114,15 @@ fn explain_outbound_packet(
         result: result.to_owned(),
     };
     let joins = |it: &&GroupMember| {
-        policies
-            .iter()
-            .any(|policy_ref| policy_ref.name == it.spec.group_ref.name)
+        policies.iter().any(|policy_ref| policy_ref.name == it.spec.group_ref.name)
     };
     let members: Vec<&GroupMember> = resources.members.iter().filter(joins).collect();
     if policies.len() > 1 || members.is_empty() {
         let verdict = describe_packet_verdict(policies, &members, query);
         return vec![explanation(None, &verdict)];
     }
-    let verdicts: Vec<String> = members
-        .iter()
-        .map(|member| describe_packet_verdict(policies, &[*member], query))
-        .collect();
+    let verdicts: Vec<String> =
+        members.iter().map(|member| describe_packet_verdict(policies, &[*member], query)).collect();
     match verdicts.split_first() {
         Some((first, others)) if others.iter().all(|other| other == first) => {
             vec![explanation(None, first)]
@@ -154,9 +148,8 @@ fn describe_packet_verdict(
     let rule_match = |flow: &Flow| {
         // Check only the outbound rules, because the packet is outbound. A bypass entry expands to
         // rules for both directions.
-        let rules = bypass_flow_to_deny_rules(flow)
-            .into_iter()
-            .filter(|rule| rule.name == flow.name);
+        let rules =
+            bypass_flow_to_deny_rules(flow).into_iter().filter(|rule| rule.name == flow.name);
         let matches = rules.map(|rule| query.match_rule(&rule));
         matches.max().unwrap_or(RuleMatch::No)
     };
@@ -189,9 +182,7 @@ fn describe_packet_verdict(
         }
     }
     for policy in policies {
-        let member = members
-            .iter()
-            .find(|member| member.spec.group_ref.name == policy.name);
+        let member = members.iter().find(|member| member.spec.group_ref.name == policy.name);
         for (association, rule) in rules_in_order(policy) {
             let rule_match = query.match_rule(rule);
             if rule_match == RuleMatch::No {
@@ -219,9 +210,7 @@ fn describe_pair_keys(
 ) -> &'static str {
     let associations = policies.iter().flat_map(|it| it.pair_associations());
     let rules = Vec::from_iter(
-        associations
-            .flat_map(|it| &it.rules)
-            .filter(|it| it.action == Action::Permit),
+        associations.flat_map(|it| &it.rules).filter(|it| it.action == Action::Permit),
     );
     if rules.iter().any(|it| std::ptr::eq(*it, matched)) {
         " with pair keys"

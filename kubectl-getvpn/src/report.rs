@@ -52,30 +52,19 @@ impl Section {
         columns: &'static [&'static str],
         note: &'static str,
     ) -> Self {
-        Self {
-            key,
-            title,
-            note,
-            columns,
-            ..Self::default()
-        }
+        Self { key, title, note, columns, ..Self::default() }
     }
 
     /// Records a failure, so that the table does not look complete.
     fn accept<T>(&mut self, result: Result<T, impl ToString>) -> Option<T> {
-        result
-            .map_err(|error| self.errors.push(error.to_string()))
-            .ok()
+        result.map_err(|error| self.errors.push(error.to_string())).ok()
     }
 
     fn headings(&self) -> impl Iterator<Item = String> {
         let words = |key: &&str| {
             key.chars()
                 .flat_map(|it| {
-                    it.is_uppercase()
-                        .then_some(' ')
-                        .into_iter()
-                        .chain(it.to_uppercase())
+                    it.is_uppercase().then_some(' ').into_iter().chain(it.to_uppercase())
                 })
                 .collect()
         };
@@ -83,20 +72,15 @@ impl Section {
     }
 
     fn cells(&self) -> impl Iterator<Item = Vec<String>> {
-        self.rows.iter().map(|row| {
-            (0..self.columns.len())
-                .map(|it| format_cell(&row[it], ""))
-                .collect()
-        })
+        self.rows
+            .iter()
+            .map(|row| (0..self.columns.len()).map(|it| format_cell(&row[it], "")).collect())
     }
 
     fn to_json(&self) -> Value {
         let object = |row: &Value| {
             Value::from_iter(
-                self.columns
-                    .iter()
-                    .enumerate()
-                    .map(|(index, key)| (*key, row[index].clone())),
+                self.columns.iter().enumerate().map(|(index, key)| (*key, row[index].clone())),
             )
         };
         json!({ "items": Value::from_iter(self.rows.iter().map(object)), "errors": self.errors })
@@ -118,21 +102,15 @@ fn now() -> i64 {
 }
 
 fn format_time(seconds: i64) -> String {
-    k8s_openapi::jiff::Timestamp::from_second(seconds)
-        .unwrap_or_default()
-        .to_string()
+    k8s_openapi::jiff::Timestamp::from_second(seconds).unwrap_or_default().to_string()
 }
 
 /// Lists the GroupMembers, and returns the scope that the user was allowed to read.
 pub(crate) async fn list_members(
     connection: &Connection,
 ) -> Result<(Connection, Vec<GroupMember>), ClusterError> {
-    let list = async |scope: Connection| {
-        scope
-            .list(None, "list GroupMembers")
-            .await
-            .map(|it| (scope, it))
-    };
+    let list =
+        async |scope: Connection| scope.list(None, "list GroupMembers").await.map(|it| (scope, it));
     match list(connection.clone()).await {
         Err(error) if error.is_forbidden() && connection.all_namespaces => {
             runtime::print_error!(

@@ -105,15 +105,8 @@ impl Site {
         }
         let mut site: Self = read_yaml(&directory.join(STATE_FILE))?.unwrap_or_default();
         site.directory = directory.to_owned();
-        site.records = Records {
-            format: FORMAT,
-            ..read_yaml(&path)?.unwrap_or_default()
-        };
-        let next = site
-            .numbered_key_servers()
-            .map(|it| it.0 + 1)
-            .max()
-            .unwrap_or(0);
+        site.records = Records { format: FORMAT, ..read_yaml(&path)?.unwrap_or_default() };
+        let next = site.numbered_key_servers().map(|it| it.0 + 1).max().unwrap_or(0);
         site.records.key_server_count = site.records.key_server_count.max(next);
         Ok(site)
     }
@@ -132,27 +125,20 @@ impl Site {
     fn numbered_key_servers(&self) -> impl Iterator<Item = (usize, IpAddr)> {
         let listed = self.key_servers.iter().enumerate();
         listed.map(|(position, address)| {
-            (
-                *self.key_server_numbers.get(address).unwrap_or(&position),
-                *address,
-            )
+            (*self.key_server_numbers.get(address).unwrap_or(&position), *address)
         })
     }
 
     fn key_server_names_and_ips(&self) -> impl Iterator<Item = (String, IpAddr)> {
-        self.numbered_key_servers()
-            .map(|(number, address)| (format!("ks-{number}"), address))
+        self.numbered_key_servers().map(|(number, address)| (format!("ks-{number}"), address))
     }
 
     fn host_names(&self) -> impl Iterator<Item = String> {
-        self.key_server_names_and_ips()
-            .map(|it| it.0)
-            .chain(self.members.keys().cloned())
+        self.key_server_names_and_ips().map(|it| it.0).chain(self.members.keys().cloned())
     }
 
     pub(crate) fn key_server_directories(&self) -> impl Iterator<Item = PathBuf> {
-        self.key_server_names_and_ips()
-            .map(|it| self.host_directory(&it.0))
+        self.key_server_names_and_ips().map(|it| self.host_directory(&it.0))
     }
 
     fn build_tls_config(&self) -> Result<Arc<ClientConfig>, ClusterError> {
@@ -163,13 +149,8 @@ impl Site {
         }
         let [certificate, key, trust] =
             ["admin.pem", "admin.key", "ca.pem"].map(|name| self.directory.join(name));
-        let tls = tls::build_client_config(&TlsFiles {
-            certificate,
-            key,
-            trust,
-        });
-        tls.map(Arc::new)
-            .map_err(|error| ClusterError::Usage(runtime::format_error_chain(&error)))
+        let tls = tls::build_client_config(&TlsFiles { certificate, key, trust });
+        tls.map(Arc::new).map_err(|error| ClusterError::Usage(runtime::format_error_chain(&error)))
     }
 
     /// Returns the certificate of each key server, or `None` if it does not respond. Blocks.
@@ -185,9 +166,8 @@ impl Site {
             let mut connection = ClientConnection::new(tls.clone(), address.into()).ok()?;
             connection.complete_io(&mut socket).ok()?;
             let installed = Certificate::parse(connection.peer_certificates()?.first()?).ok()?;
-            let current = Certificate::read(&self.host_directory(name).join("tls.pem"))
-                .ok()
-                .flatten();
+            let current =
+                Certificate::read(&self.host_directory(name).join("tls.pem")).ok().flatten();
             Some(InstalledCertificate {
                 is_current: current.is_some_and(|it| it.der == installed.der),
                 expiry: installed.expiry,
@@ -202,25 +182,16 @@ impl Site {
     pub(crate) fn connect(&self) -> Result<KeyServerClients, ClusterError> {
         let tls = self.build_tls_config()?;
         let client = |address| {
-            Client::new(
-                vec![SocketAddr::new(address, ADMIN_PORT).to_string()],
-                tls.clone(),
-            )
+            Client::new(vec![SocketAddr::new(address, ADMIN_PORT).to_string()], tls.clone())
         };
-        let clients = self
-            .key_server_names_and_ips()
-            .map(|(name, address)| (name, client(address)));
-        Ok(KeyServerClients::from_clients(
-            self.directory.display().to_string(),
-            clients,
-        ))
+        let clients =
+            self.key_server_names_and_ips().map(|(name, address)| (name, client(address)));
+        Ok(KeyServerClients::from_clients(self.directory.display().to_string(), clients))
     }
 
     /// Returns the IKE identity (`FQDN:HOST`) of the GroupMember called `name`. Returns `name`
     /// unchanged if there is no such GroupMember.
     pub(crate) fn resolve_member_identity(&self, name: String) -> String {
-        self.members
-            .get(&name)
-            .map_or(name, |host| format!("FQDN:{host}"))
+        self.members.get(&name).map_or(name, |host| format!("FQDN:{host}"))
     }
 }

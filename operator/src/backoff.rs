@@ -41,9 +41,7 @@ pub(crate) fn with_jitter(period: Duration) -> Duration {
 /// `random` scales the delay to between 50% and 100%.
 fn retry_delay(failures: u32, random: u8) -> Duration {
     let doublings = failures.saturating_sub(1).min(16);
-    let full = INITIAL_DELAY
-        .saturating_mul(1_u32 << doublings)
-        .min(MAX_DELAY);
+    let full = INITIAL_DELAY.saturating_mul(1_u32 << doublings).min(MAX_DELAY);
     full / 2 + full * u32::from(random) / 510
 }
 
@@ -76,10 +74,7 @@ mod tests {
         let period = Duration::from_secs(100);
         for _ in 0..200 {
             let jittered = with_jitter(period);
-            assert!(
-                jittered >= period * 9 / 10 && jittered <= period * 11 / 10,
-                "{jittered:?}"
-            );
+            assert!(jittered >= period * 9 / 10 && jittered <= period * 11 / 10, "{jittered:?}");
         }
     }
 }

@@ -150,11 +150,8 @@ impl CaStore {
             return Ok(cached.cas.clone());
         }
         let cas = Arc::new(parse_ca_secret(&name, &secret)?);
-        let cached = CachedCas {
-            uid: secret.uid(),
-            version: secret.resource_version(),
-            cas: cas.clone(),
-        };
+        let cached =
+            CachedCas { uid: secret.uid(), version: secret.resource_version(), cas: cas.clone() };
         cache.insert(key, cached);
         Ok(cas)
     }
@@ -182,18 +179,15 @@ impl CaStore {
     /// Deletes the Secrets with a group's CAs. An unrelated Secret with the same name is left
     /// untouched.
     pub async fn delete(&self, namespace: &str, group: &str) -> Result<(), CaError> {
-        for name in [
-            names::issuers_secret_name(namespace, group),
-            names::ca_secret_name(namespace, group),
-        ] {
+        for name in
+            [names::issuers_secret_name(namespace, group), names::ca_secret_name(namespace, group)]
+        {
             let Some(secret) = self.secrets.get_opt(&name).await? else {
                 continue;
             };
             // A manually restored Secret may have lost its `type`.
-            if matches!(
-                secret.type_.as_deref(),
-                Some(CA_SECRET_TYPE | issuers::SECRET_TYPE)
-            ) || parse_ca_secret(&name, &secret).is_ok()
+            if matches!(secret.type_.as_deref(), Some(CA_SECRET_TYPE | issuers::SECRET_TYPE))
+                || parse_ca_secret(&name, &secret).is_ok()
             {
                 let parameters = DeleteParams::default().preconditions(Preconditions {
                     uid: secret.uid(),
@@ -264,9 +258,7 @@ impl CaStore {
         let seconds = u64::try_from(source.duration_seconds)
             .unwrap_or(MAX_MEMBER_CERTIFICATE_LIFETIME_SECONDS)
             .min(MAX_MEMBER_CERTIFICATE_LIFETIME_SECONDS);
-        let seconds = ca
-            .limit_lifetime(Duration::from_secs(seconds), now)
-            .as_secs();
+        let seconds = ca.limit_lifetime(Duration::from_secs(seconds), now).as_secs();
         if seconds == 0 {
             return Err(CaError::Expired(name));
         }
@@ -333,10 +325,8 @@ pub(crate) fn read_secret_entry(secret: &Secret, entry: &str) -> Option<Zeroizin
 }
 
 fn parse_ca_secret(name: &str, secret: &Secret) -> Result<GroupCas, CaError> {
-    let invalid_secret = |cause: String| CaError::InvalidCaSecret {
-        secret: name.to_owned(),
-        cause,
-    };
+    let invalid_secret =
+        |cause: String| CaError::InvalidCaSecret { secret: name.to_owned(), cause };
     let text = |entry: &str| {
         read_secret_entry(secret, entry)
             .ok_or_else(|| invalid_secret(format!("key `{entry}` is missing or not UTF-8")))
@@ -396,9 +386,7 @@ mod tests {
         let shared = json!({ "groupRef": { "name": "host" } });
         for (name, from) in [("host", json!(null)), ("guest", shared)] {
             let group = group(name, &json!({ "groupID": 1, "keyServersFrom": from }));
-            let issued = cas
-                .issue_member_certificate(&group, &request, identity)
-                .await;
+            let issued = cas.issue_member_certificate(&group, &request, identity).await;
             let issued = issued.expect("a certificate");
             assert_eq!(issued.ca_bundle, host.ike.certificate(), "{name}");
             let der = CertificateDer::from_pem_slice(issued.chain.as_bytes()).expect("PEM");

@@ -28,18 +28,10 @@ pub(crate) async fn wait_for_pods(
     let scope = namespace.unwrap_or("the cluster");
     let api = namespaced_api::<PartialObjectMeta<Pod>>(&context.client)(namespace);
     let listed = api
-        .list(
-            &ListParams::default()
-                .fields(SCHEDULED_PODS)
-                .labels(selector),
-        )
+        .list(&ListParams::default().fields(SCHEDULED_PODS).labels(selector))
         .await
         .api_context(|| format!("list the pods of {scope}"))?;
-    let listed = Vec::from_iter(
-        listed
-            .into_iter()
-            .map(|mut pod| std::mem::take(pod.meta_mut())),
-    );
+    let listed = Vec::from_iter(listed.into_iter().map(|mut pod| std::mem::take(pod.meta_mut())));
     let index = &context.cache.index;
     let caught_up = async {
         while let (false, reads) = index.track(|view| has_observed(view, &listed)) {
@@ -47,9 +39,7 @@ pub(crate) async fn wait_for_pods(
         }
     };
     (tokio::time::timeout(TIMEOUT, caught_up).await).map_err(|_| {
-        Error::Transient(format!(
-            "waiting until the operator's watch has all pods of {scope}"
-        ))
+        Error::Transient(format!("waiting until the operator's watch has all pods of {scope}"))
     })
 }
 
@@ -74,10 +64,5 @@ async fn wait_for_published_state(context: &Context) {
             }
         }
     };
-    tokio::join!(
-        cache.groups.relist(),
-        cache.associations.relist(),
-        cache.members.relist(),
-        pods
-    );
+    tokio::join!(cache.groups.relist(), cache.associations.relist(), cache.members.relist(), pods);
 }

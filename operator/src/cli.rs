@@ -37,12 +37,7 @@ pub struct Arguments {
     #[arg(long, env = "GETVPN_PAIR_KEYS", value_enum, default_value_t = FeatureToggle::Disabled)]
     pub pair_keys: FeatureToggle,
     /// Name of the operator's pod; identifies this replica in the Lease and in Events
-    #[arg(
-        long,
-        env = "GETVPN_POD_NAME",
-        default_value = "operator",
-        value_name = "NAME"
-    )]
+    #[arg(long, env = "GETVPN_POD_NAME", default_value = "operator", value_name = "NAME")]
     pub pod_name: String,
     /// Default key server image
     #[arg(long, env = "GETVPN_KEY_SERVER_IMAGE", default_value_t = default_image("keyserver"), value_name = "IMAGE")]
@@ -88,12 +83,7 @@ pub struct Arguments {
     /// Source of the sidecar's TUN device: `HostPath` mounts the node's device, `Runtime` relies on
     /// the container runtime, and any other value is a device plugin resource, such as
     /// `example.com/tun`
-    #[arg(
-        long,
-        env = "GETVPN_TUN_DEVICE",
-        default_value = "HostPath",
-        value_name = "SOURCE"
-    )]
+    #[arg(long, env = "GETVPN_TUN_DEVICE", default_value = "HostPath", value_name = "SOURCE")]
     pub tun_device: TunDeviceSource,
     /// SELinux type of the sidecar container, such as `spc_t`; by default that of its pod
     #[arg(long, env = "GETVPN_SIDECAR_SELINUX_TYPE", value_name = "TYPE")]
@@ -273,9 +263,7 @@ mod tests {
     fn restrict_groups_auto_applies_only_to_new_installations() {
         let restricted = |value: &str, is_new_installation| {
             let arguments = Arguments::parse_from(["operator", "--restrict-groups", value]);
-            arguments
-                .key_server_restrictions(is_new_installation)
-                .is_restricted
+            arguments.key_server_restrictions(is_new_installation).is_restricted
         };
         assert!(restricted("auto", true) && !restricted("auto", false));
         assert!(restricted("enabled", false) && !restricted("disabled", true));

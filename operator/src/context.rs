@@ -58,11 +58,7 @@ impl Context {
         group: GroupKey<'_>,
         read: impl FnOnce(Option<&MembershipTopic>) -> T,
     ) -> T {
-        read(
-            runtime::lock(&self.feeds)
-                .as_ref()
-                .and_then(|feeds| feeds.topic(group)),
-        )
+        read(runtime::lock(&self.feeds).as_ref().and_then(|feeds| feeds.topic(group)))
     }
 
     /// Creates the context and spawns all watches on `tasks`.

@@ -85,9 +85,7 @@ pub fn start_controllers(
     let (mut tasks, mut triggers) = (JoinSet::new(), JoinSet::new());
     let queues = Arc::new(WorkQueues::default());
     let mut state = ControllerState::new(context.clone(), queues.clone());
-    state.admission = context
-        .arguments
-        .key_server_restrictions(serving.is_restricted);
+    state.admission = context.arguments.key_server_restrictions(serving.is_restricted);
     let state = Arc::new(state);
     triggers::start(context, &queues, &mut triggers);
     triggers.spawn(ca_bundle::run_ca_bundle_publisher(
@@ -99,19 +97,15 @@ pub fn start_controllers(
     triggers.spawn(protection::protect_namespaces(context.clone()));
     triggers.spawn(protection::report_webhook_cycles(context.clone()));
     triggers.spawn(label_policy::reconcile_strict_copy(context.clone()));
-    triggers.spawn(network_policies::reconcile_companions(
-        context.clone(),
-        state.applier.clone(),
-    ));
+    triggers.spawn(network_policies::reconcile_companions(context.clone(), state.applier.clone()));
     if context.arguments.node_agents == FeatureToggle::Enabled {
         triggers.spawn(node_agents::label_nodes(context.clone()));
         triggers.spawn(node_agents::update_pods(context.clone()));
     }
     let members = queues.clone();
-    triggers.spawn(certificate_requests::run_signer(
-        context.clone(),
-        move |namespace, name| members.members.push(namespace, name),
-    ));
+    triggers.spawn(certificate_requests::run_signer(context.clone(), move |namespace, name| {
+        members.members.push(namespace, name)
+    }));
     let cache = &context.cache;
     for store in cache.groups.stores() {
         let queue = Arc::clone(&queues.groups);
@@ -153,10 +147,7 @@ pub fn start_controllers(
         tasks.spawn(caught_up.clone().then(|()| controller));
     }
     queues.enqueue_all(cache);
-    LeaderTasks {
-        controllers: tasks,
-        triggers,
-    }
+    LeaderTasks { controllers: tasks, triggers }
 }
 
 /// Runs the reconcile loop for the objects in one reflector `Store` until shutdown.
@@ -211,10 +202,7 @@ async fn run_controller<K: StaticResource, F>(
                 }
                 Err(error) => error.metric_label(),
             };
-            metrics
-                .reconciles
-                .get_or_create(&ReconcileOutcomeLabels { kind, outcome })
-                .inc();
+            metrics.reconciles.get_or_create(&ReconcileOutcomeLabels { kind, outcome }).inc();
             runtime::traces::record_span("reconcile", started, |span| {
                 span.set_attribute("getvpn.kind", kind);
                 span.set_attribute("k8s.namespace.name", namespace);
@@ -228,10 +216,8 @@ async fn run_controller<K: StaticResource, F>(
         })
     };
     let on_error = move |object: Arc<K>, error: &Error, state: Arc<ControllerState>| {
-        let delay = requeue_delay(
-            error,
-            state.backoff.record_failure(&backoff_key(kind, &*object)),
-        );
+        let delay =
+            requeue_delay(error, state.backoff.record_failure(&backoff_key(kind, &*object)));
         let meta = object.meta();
         tracing::warn!(
             kind,
@@ -287,10 +273,7 @@ mod tests {
     async fn finish_aborts_hung_tasks() {
         let mut controllers = JoinSet::new();
         controllers.spawn(std::future::pending::<()>());
-        let leader_tasks = LeaderTasks {
-            controllers,
-            triggers: JoinSet::new(),
-        };
+        let leader_tasks = LeaderTasks { controllers, triggers: JoinSet::new() };
         timeout(
             Duration::from_secs(30),
             leader_tasks.shut_down_gracefully(Duration::from_secs(10)),

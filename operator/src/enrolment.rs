@@ -92,12 +92,7 @@ struct EnrolmentError {
 
 impl EnrolmentError {
     fn new(status: StatusCode, reason: &'static str, message: impl Into<String>) -> Self {
-        Self {
-            status,
-            reason,
-            message: message.into(),
-            expected_token: None,
-        }
+        Self { status, reason, message: message.into(), expected_token: None }
     }
 
     fn forbidden(reason: &'static str, message: impl Into<String>) -> Self {
@@ -121,21 +116,16 @@ impl From<CaError> for EnrolmentError {
             | CaError::InvalidUserCa { .. }
             | CaError::Expired(_)
             | CaError::Kubernetes(_) => Self::service_unavailable(message),
-            CaError::InvalidCaSecret { .. } => Self::new(
-                StatusCode::INTERNAL_SERVER_ERROR,
-                "AuthorityDamaged",
-                message,
-            ),
+            CaError::InvalidCaSecret { .. } => {
+                Self::new(StatusCode::INTERNAL_SERVER_ERROR, "AuthorityDamaged", message)
+            }
         }
     }
 }
 
 impl From<EnrolmentError> for RejectionBody {
     fn from(error: EnrolmentError) -> Self {
-        Self {
-            reason: error.reason.to_owned(),
-            message: error.message,
-        }
+        Self { reason: error.reason.to_owned(), message: error.message }
     }
 }
 
@@ -170,22 +160,13 @@ async fn enrol(
     let mut caller = caller.inspect_err(|rejection| {
         log_and_count_request(&enrolment, "enrol", None, Some(rejection))
     })?;
-    let has_address = timeout(POD_IP_TIMEOUT, caller.wait_for_pod_ip(&enrolment))
-        .await
-        .is_ok();
+    let has_address = timeout(POD_IP_TIMEOUT, caller.wait_for_pod_ip(&enrolment)).await.is_ok();
     let response = issue_certificates(&enrolment, &caller, &request, &headers).await;
-    log_and_count_request(
-        &enrolment,
-        "enrol",
-        Some(&caller.key),
-        response.as_ref().err(),
-    );
+    log_and_count_request(&enrolment, "enrol", Some(&caller.key), response.as_ref().err());
     // A busy kubelet is slow to report the IP. That is not a problem of the pod.
     if has_address && let Err(rejection) = &response {
         let events = &enrolment.context.events;
-        enrolment
-            .pod_events
-            .report_rejection(events, &caller, rejection);
+        enrolment.pod_events.report_rejection(events, &caller, rejection);
     }
     response.map(Json)
 }
@@ -203,10 +184,8 @@ async fn issue_certificates(
     let pod_member = member_config::build_for_pod(enrolment, caller, &request.group_ids)?;
     member_config::check_support(&pod_member, headers)?;
     if !headers.contains_key(crds::host::SUPPORTS_HOSTS) {
-        let mut hosts = pod_member
-            .certificate_groups
-            .iter()
-            .flat_map(|it| context.cache.list_hosts(it));
+        let mut hosts =
+            pod_member.certificate_groups.iter().flat_map(|it| context.cache.list_hosts(it));
         let is_gateway = |it: Arc<GroupMember>| {
             host::status(&it).is_some_and(|it| host::has_prefixes(&it.addresses))
         };
@@ -215,14 +194,7 @@ async fn issue_certificates(
             return Err(EnrolmentError::forbidden("MemberTooOld", message));
         }
     }
-    sign_requests(
-        enrolment,
-        pod_member,
-        request,
-        &caller.key.name,
-        &caller.key.namespace,
-    )
-    .await
+    sign_requests(enrolment, pod_member, request, &caller.key.name, &caller.key.namespace).await
 }
 
 /// Issues the member `name` a certificate for each of its groups.
@@ -316,12 +288,7 @@ async fn watch_config(
         wait = wait.min(FOLLOWER_POLL_TIMEOUT);
     }
     let report = request.report.within_limits();
-    member_config::record_report(
-        &enrolment.context,
-        &caller.key,
-        &report,
-        ReportSource::LongPoll,
-    );
+    member_config::record_report(&enrolment.context, &caller.key, &report, ReportSource::LongPoll);
     let next = member_config::next_for_pod(&enrolment, caller, &request.revision, &report);
     match timeout(wait, next).await {
         Ok(response) => Ok(Json(response?).into_response()),
@@ -341,11 +308,7 @@ fn long_poll_timeout(request: &WatchRequest) -> Duration {
     let groups = &request.report.groups;
     // Treat an empty group list as "no keys". A member that has just started reports no groups yet.
     let has_keys = !groups.is_empty() && groups.iter().all(|group| group.registered);
-    let max_seconds = if has_keys {
-        MAX_WAIT_SECONDS
-    } else {
-        POLL_TIMEOUT_SECONDS_WITHOUT_KEYS
-    };
+    let max_seconds = if has_keys { MAX_WAIT_SECONDS } else { POLL_TIMEOUT_SECONDS_WITHOUT_KEYS };
     Duration::from_secs(request.wait_seconds.clamp(1, max_seconds).into())
 }
 
@@ -359,9 +322,8 @@ fn log_and_count_request(
     let label = EnrolmentLabel { request, outcome };
     let metrics = &enrolment.context.metrics;
     metrics.enrolments.get_or_create(&label).inc();
-    let (namespace, pod) = caller.map_or(("", ""), |caller| {
-        (caller.namespace.as_str(), caller.name.as_str())
-    });
+    let (namespace, pod) =
+        caller.map_or(("", ""), |caller| (caller.namespace.as_str(), caller.name.as_str()));
     match rejection {
         None => tracing::info!(request, namespace, pod, "member enrolled"),
         Some(rejection) if rejection.status == StatusCode::SERVICE_UNAVAILABLE => {
@@ -378,9 +340,7 @@ fn log_and_count_request(
             // requests.
             let left_out = match caller {
                 Some(_) => Some(0),
-                None => enrolment
-                    .rejection_log_limiter
-                    .try_acquire(runtime::clock::now()),
+                None => enrolment.rejection_log_limiter.try_acquire(runtime::clock::now()),
             };
             if let Some(left_out) = left_out {
                 tracing::warn!(
@@ -442,10 +402,7 @@ mod tests {
 
     #[test]
     fn report_is_truncated_to_fit_status() {
-        let group = GroupReport {
-            reason: "\u{e9}".repeat(5_000),
-            ..GroupReport::default()
-        };
+        let group = GroupReport { reason: "\u{e9}".repeat(5_000), ..GroupReport::default() };
         let report = MemberReport {
             version: format!("999.0.0-{}", "x".repeat(40_000)),
             without_multicast: vec!["eth0".to_owned(); 9_000],
@@ -454,10 +411,7 @@ mod tests {
         };
         let bytes = serde_json::to_vec(&report.within_limits()).expect("JSON");
         assert!(bytes.len() < 20_000, "{}", bytes.len());
-        let well_formed = MemberReport {
-            version: "0.1.0".to_owned(),
-            ..MemberReport::default()
-        };
+        let well_formed = MemberReport { version: "0.1.0".to_owned(), ..MemberReport::default() };
         assert_eq!(well_formed.clone().within_limits(), well_formed);
     }
 
@@ -468,24 +422,13 @@ mod tests {
                 registered: *registered,
                 ..GroupReport::default()
             });
-            let report = MemberReport {
-                groups: groups.collect(),
-                ..MemberReport::default()
-            };
-            let request = WatchRequest {
-                revision: String::new(),
-                wait_seconds,
-                report,
-            };
+            let report = MemberReport { groups: groups.collect(), ..MemberReport::default() };
+            let request = WatchRequest { revision: String::new(), wait_seconds, report };
             long_poll_timeout(&request).as_secs()
         };
         assert_eq!(wait(&[true, true], 60), 60);
         assert_eq!(wait(&[true, false], 60), 10);
-        assert_eq!(
-            wait(&[], 60),
-            10,
-            "a member that has just started has no keys"
-        );
+        assert_eq!(wait(&[], 60), 10, "a member that has just started has no keys");
         assert_eq!(wait(&[false], 3), 3);
         assert_eq!(wait(&[true], 0), 1);
         assert_eq!(wait(&[true], 9_000), 300);

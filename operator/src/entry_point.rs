@@ -21,10 +21,7 @@ pub fn main() -> ExitCode {
     if !hardening.undumpable {
         tracing::warn!("cannot disable core dumps of this process");
     }
-    let executor = match tokio::runtime::Builder::new_multi_thread()
-        .enable_all()
-        .build()
-    {
+    let executor = match tokio::runtime::Builder::new_multi_thread().enable_all().build() {
         Ok(executor) => executor,
         Err(error) => {
             runtime::print_error!("operator: cannot start worker threads: {error}");

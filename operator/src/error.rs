@@ -13,18 +13,12 @@ pub(crate) const PVC_EXPANSION_ERROR_PREFIX: &str = "expand volume claim";
 #[derive(Debug, thiserror::Error)]
 pub enum Error {
     #[error("{operation}: {}", describe_kube_error(.source))]
-    Kubernetes {
-        operation: String,
-        source: kube::Error,
-    },
+    Kubernetes { operation: String, source: kube::Error },
     /// Loading a group's CAs or issuing a certificate failed.
     #[error(transparent)]
     Ca(#[from] CaError),
     #[error("{operation}: {source}")]
-    KeyServer {
-        operation: String,
-        source: ClientError,
-    },
+    KeyServer { operation: String, source: ClientError },
     /// The operator's client credentials for the admin API could not be created.
     #[error("cannot create the operator's client certificate for the key servers: {0}")]
     Credentials(String),
@@ -79,10 +73,7 @@ pub(crate) trait KubeResultExt<T> {
 
 impl<T> KubeResultExt<T> for Result<T, kube::Error> {
     fn api_context(self, operation: impl FnOnce() -> String) -> Result<T, Error> {
-        self.map_err(|source| Error::Kubernetes {
-            operation: operation(),
-            source,
-        })
+        self.map_err(|source| Error::Kubernetes { operation: operation(), source })
     }
 }
 
@@ -132,10 +123,7 @@ impl Error {
     /// Returns the reason for the `Stalled` condition, or `None` if a retry may succeed.
     pub fn stalled_reason(&self) -> Option<&'static str> {
         match self {
-            Self::Kubernetes {
-                source: kube::Error::Api(status),
-                operation,
-            } => match status.code {
+            Self::Kubernetes { source: kube::Error::Api(status), operation } => match status.code {
                 403 if status.message.contains("exceeded quota") => Some("QuotaExceeded"),
                 // Do not retry a rejected PVC expansion. The StorageClass does not allow the
                 // requested size.

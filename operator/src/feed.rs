@@ -57,10 +57,7 @@ impl FeedHandle {
         *lock(&context.feeds) = Some(Feeds::new(now()));
         lock(&context.traffic).ledgers.leading_since = now().seconds();
         lock(&self.0).events = Some(sender);
-        let mut server = FeedServer {
-            context: context.clone(),
-            senders: BTreeMap::new(),
-        };
+        let mut server = FeedServer { context: context.clone(), senders: BTreeMap::new() };
         // Members would send plaintext to a new Service that a first snapshot lacks.
         refresh_service_cidrs(&context).await;
         let refresh = async {
@@ -74,10 +71,7 @@ impl FeedHandle {
 
     /// Returns whether this replica streams updates to members. Only the leader does.
     pub(crate) fn is_serving(&self) -> bool {
-        lock(&self.0)
-            .events
-            .as_ref()
-            .is_some_and(|it| !it.is_closed())
+        lock(&self.0).events.as_ref().is_some_and(|it| !it.is_closed())
     }
 
     /// Returns the ID and the event queue for a new stream, or `None` if this replica is not the
@@ -85,10 +79,7 @@ impl FeedHandle {
     pub(crate) fn open_stream(&self) -> Option<(u64, mpsc::Sender<(u64, StreamEvent)>)> {
         let mut shared = lock(&self.0);
         shared.last_id += 1;
-        Some((
-            shared.last_id,
-            shared.events.clone().filter(|it| !it.is_closed())?,
-        ))
+        Some((shared.last_id, shared.events.clone().filter(|it| !it.is_closed())?))
     }
 }
 
@@ -100,10 +91,7 @@ struct FeedServer {
 impl Drop for FeedServer {
     fn drop(&mut self) {
         *lock(&self.context.feeds) = None;
-        self.context
-            .cache
-            .index
-            .update(|index| index.handle_feed_closed());
+        self.context.cache.index.update(|index| index.handle_feed_closed());
     }
 }
 
@@ -113,10 +101,7 @@ impl FeedServer {
         let mut received = Vec::new();
         while let Some((outputs, deadline)) = self.poll(&mut received) {
             for output in outputs {
-                received.extend(
-                    self.handle_output(output)
-                        .map(|id| (id, StreamEvent::Closed)),
-                );
+                received.extend(self.handle_output(output).map(|id| (id, StreamEvent::Closed)));
             }
             if received.is_empty() {
                 tokio::select! {
@@ -135,12 +120,7 @@ impl FeedServer {
         let now = now();
         for (id, event) in received.drain(..) {
             match event {
-                StreamEvent::Subscribe {
-                    group,
-                    subscriber,
-                    has_fast_heartbeats,
-                    sender,
-                } => {
+                StreamEvent::Subscribe { group, subscriber, has_fast_heartbeats, sender } => {
                     feeds.subscribe(id, group, subscriber, has_fast_heartbeats, now.instant);
                     self.senders.insert(id, sender);
                 }
@@ -202,18 +182,12 @@ async fn refresh_service_cidrs(context: &Context) {
     if !context.arguments.watch_namespaces.is_empty() {
         return;
     }
-    let (api, all) = (
-        Api::<ServiceCIDR>::all(context.client.clone()),
-        ListParams::default(),
-    );
+    let (api, all) = (Api::<ServiceCIDR>::all(context.client.clone()), ListParams::default());
     match tokio::time::timeout(Duration::from_secs(1), api.list(&all)).await {
         Ok(Ok(list)) => {
             let networks = list.into_iter().filter_map(|it| it.spec?.cidrs).flatten();
             let networks = networks.filter_map(|it| it.parse().ok()).collect();
-            context
-                .cache
-                .index
-                .update(|index| index.set_service_networks(networks));
+            context.cache.index.update(|index| index.set_service_networks(networks));
         }
         // Ignore a 404. The ServiceCIDR API requires Kubernetes 1.33 or later.
         Ok(Err(kube::Error::Api(status))) if status.code == 404 => {}

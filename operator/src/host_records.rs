@@ -57,10 +57,7 @@ async fn create_secret(context: &Context, name: String, hash: &str) -> kube::Res
     };
     secret.metadata.name = Some(name);
     secret.metadata.labels = Some(labels::for_operator());
-    match secrets(context)
-        .create(&PostParams::default(), &secret)
-        .await
-    {
+    match secrets(context).create(&PostParams::default(), &secret).await {
         Err(kube::Error::Api(status)) if status.code == 409 => Ok(false),
         created => created.map(|_| true),
     }
@@ -137,7 +134,5 @@ pub(crate) async fn forget_retired(context: &Context, member: &GroupMember) -> R
             result => result,
         }
     };
-    forget
-        .await
-        .api_context(|| format!("remove the records of host {}", member.name_any()))
+    forget.await.api_context(|| format!("remove the records of host {}", member.name_any()))
 }

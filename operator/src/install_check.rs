@@ -31,10 +31,7 @@ const API_VERSION: &str = "getvpn.dev/v1alpha1";
 /// Checks each component installed in the operator's namespace and prints one result line per
 /// check. Fails if a component is missing or does not respond within 20 seconds.
 pub async fn run(client: &Client, arguments: &Arguments) -> anyhow::Result<()> {
-    let installation = InstallationChecker {
-        client,
-        namespace: &arguments.namespace,
-    };
+    let installation = InstallationChecker { client, namespace: &arguments.namespace };
     let mut failed = 0_u32;
     let mut report = |description: &str, outcome: anyhow::Result<()>| match outcome {
         Ok(()) => print_output(format_args!("ok      {description}\n")),
@@ -90,11 +87,8 @@ struct InstallationChecker<'a> {
 
 impl InstallationChecker<'_> {
     async fn check_crds(&self) -> anyhow::Result<()> {
-        let served = self
-            .client
-            .list_api_group_resources(API_VERSION)
-            .await
-            .with_context(|| {
+        let served =
+            self.client.list_api_group_resources(API_VERSION).await.with_context(|| {
                 format!("{API_VERSION} is not served; install the chart `getvpn-crds`")
             })?;
         for plural in ["getvpngroups", "securityassociations", "groupmembers"] {
@@ -112,10 +106,7 @@ impl InstallationChecker<'_> {
         let name = rbac::SERVING_CERT_SECRET_NAME;
         let secrets: Api<Secret> = Api::namespaced(self.client.clone(), self.namespace);
         let secret = secrets.get(name).await.with_context(|| {
-            format!(
-                "cannot read Secret {}/{name}; is the operator running?",
-                self.namespace
-            )
+            format!("cannot read Secret {}/{name}; is the operator running?", self.namespace)
         })?;
         let certificate = secret.data.unwrap_or_default().remove("ca.crt");
         let missing = || format!("Secret {}/{name} has no `ca.crt`", self.namespace);

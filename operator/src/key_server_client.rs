@@ -59,10 +59,7 @@ pub struct KeyServerClient {
 impl KeyServerConnector {
     /// Creates a connector. The CAs in `ca_store` issue the TLS client certificates.
     pub fn new(ca_store: CaStore) -> Self {
-        Self {
-            ca_store,
-            credentials: Arc::default(),
-        }
+        Self { ca_store, credentials: Arc::default() }
     }
 
     /// Returns a client for the key servers of a group. Fails if the group has no CAs or a client
@@ -94,11 +91,7 @@ impl KeyServerConnector {
                 tls
             }
         };
-        Ok(KeyServerClient {
-            tls,
-            namespace: namespace.to_owned(),
-            group: group.to_owned(),
-        })
+        Ok(KeyServerClient { tls, namespace: namespace.to_owned(), group: group.to_owned() })
     }
 
     pub async fn remove_credentials(&self, namespace: &str, group: &str) {
@@ -118,9 +111,7 @@ impl KeyServerClient {
             if pod.state == PodState::NotRunning {
                 return None;
             }
-            let client = self
-                .client_for_pod(*ordinal, pod)?
-                .with_timeout(STATUS_REQUEST_TIMEOUT);
+            let client = self.client_for_pod(*ordinal, pod)?.with_timeout(STATUS_REQUEST_TIMEOUT);
             Some(async move {
                 match client.status().await {
                     Ok(status) if status.name == pod.name => Some((*ordinal, status)),
@@ -145,10 +136,7 @@ impl KeyServerClient {
     /// Returns `None` if no primary responded.
     pub fn client_for_primary(&self, observed: &ObservedKeyServers) -> Option<(usize, Client)> {
         let (ordinal, _) = observed.primary()?;
-        Some((
-            ordinal,
-            self.client_for_pod(ordinal, observed.pods.get(&ordinal)?)?,
-        ))
+        Some((ordinal, self.client_for_pod(ordinal, observed.pods.get(&ordinal)?)?))
     }
 
     /// Returns a client for one pod, with the timeout for write requests.

@@ -78,12 +78,11 @@ impl KubernetesLease {
                 None => self.acquire_or_renew_with_retry().await,
                 // Give up leadership as soon as the Lease expires, even during a renewal request.
                 // Another replica can acquire an expired Lease.
-                Some(renewed) => timeout_at(
-                    (renewed + self.duration).into(),
-                    self.acquire_or_renew_with_retry(),
-                )
-                .await
-                .unwrap_or_default(),
+                Some(renewed) => {
+                    timeout_at((renewed + self.duration).into(), self.acquire_or_renew_with_retry())
+                        .await
+                        .unwrap_or_default()
+                }
             };
             let held = self.renewed_at.is_some();
             if held != before.is_some() {
@@ -169,11 +168,7 @@ impl KubernetesLease {
         let spec = coordination::LeaseSpec {
             holder_identity: Some(self.identity.clone()),
             lease_duration_seconds: i32::try_from(self.duration.as_secs()).ok(),
-            acquire_time: if is_holder {
-                spec.acquire_time.clone()
-            } else {
-                time.clone()
-            },
+            acquire_time: if is_holder { spec.acquire_time.clone() } else { time.clone() },
             renew_time: time,
             lease_transitions: Some(transitions.saturating_add(i32::from(!is_holder))),
             ..spec
@@ -238,9 +233,7 @@ async fn clear_holder(
         "metadata": { "resourceVersion": version },
         "spec": { "holderIdentity": null },
     });
-    kube_requests::merge_patch(leases, rbac::LEADER_LEASE_NAME, patch)
-        .await
-        .map(drop)
+    kube_requests::merge_patch(leases, rbac::LEADER_LEASE_NAME, patch).await.map(drop)
 }
 
 #[cfg(test)]
@@ -327,10 +320,7 @@ mod tests {
         assert!(next_leadership_change(&mut other).await);
         // Releasing must not clear a Lease that another replica now holds.
         late.release().await;
-        assert_eq!(
-            lease_for("third").try_acquire_or_renew().await.ok(),
-            Some(false)
-        );
+        assert_eq!(lease_for("third").try_acquire_or_renew().await.ok(), Some(false));
     }
 
     #[tokio::test(start_paused = true)]
@@ -341,13 +331,8 @@ mod tests {
         let metadata = json!({ "name": rbac::LEADER_LEASE_NAME });
         let mut object = server.put(path, json!({ "metadata": metadata, "spec": spec }));
         let mut follower = KubernetesLease::new(server.client(), "own", "other", 15);
-        let mut wait = async || {
-            timeout(
-                MAX_RENEW_INTERVAL / 4,
-                follower.wait_for_leadership_change(),
-            )
-            .await
-        };
+        let mut wait =
+            async || timeout(MAX_RENEW_INTERVAL / 4, follower.wait_for_leadership_change()).await;
         assert!(wait().await.is_err());
         object["spec"]["holderIdentity"].take();
         server.update(path, object);
@@ -363,9 +348,6 @@ mod tests {
         };
         assert!(!is_lease_available(&held, Duration::from_millis(14_999)));
         assert!(is_lease_available(&held, Duration::from_secs(15)));
-        assert!(is_lease_available(
-            &coordination::LeaseSpec::default(),
-            Duration::ZERO
-        ));
+        assert!(is_lease_available(&coordination::LeaseSpec::default(), Duration::ZERO));
     }
 }

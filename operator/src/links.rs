@@ -36,10 +36,7 @@ const CONTACT_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// Returns the CAs of the other site's operator.
 pub(crate) fn parse_peer_cas(link: &LinkStatus) -> anyhow::Result<Vec<CertificateDer<'static>>> {
-    let bundle = link
-        .renewed_ca_bundle
-        .as_ref()
-        .unwrap_or(&link.link.ca_bundle);
+    let bundle = link.renewed_ca_bundle.as_ref().unwrap_or(&link.link.ca_bundle);
     Ok(pem::parse_certificates(bundle.as_bytes(), "caBundle")?)
 }
 
@@ -49,11 +46,7 @@ pub(crate) async fn poll_sites(context: Context, serving: ServingTls) {
     let (mut tasks, mut running) = (JoinSet::new(), BTreeMap::<String, AbortHandle>::new());
     loop {
         let (names, reads) = index.track(|view| {
-            Vec::from_iter(
-                list_accepted(view)
-                    .iter()
-                    .map(|(_, link)| link::group_name(link)),
-            )
+            Vec::from_iter(list_accepted(view).iter().map(|(_, link)| link::group_name(link)))
         });
         for (_, task) in running.extract_if(.., |name, _| !names.contains(name)) {
             task.abort();
@@ -107,9 +100,7 @@ impl Poller {
             let started = clock::now();
             let link = self.context.cache.index.read(|view| {
                 let mut links = list_accepted(view).into_iter().map(|(_, link)| link);
-                links
-                    .find(|link| link::group_name(link) == self.name)
-                    .cloned()
+                links.find(|link| link::group_name(link) == self.name).cloned()
             });
             if let Some(link) = link {
                 let result = self.poll(&link).await;
@@ -162,11 +153,7 @@ impl Poller {
     async fn poll(&mut self, link: &LinkStatus) -> anyhow::Result<bool> {
         let pods = self.contact.state.iter().flat_map(|state| &state.operators);
         let pods = Vec::from_iter(pods.map(|address| SocketAddr::new(*address, POD_PORT)));
-        let declared = link
-            .link
-            .addresses
-            .iter()
-            .filter_map(|text| text.parse().ok());
+        let declared = link.link.addresses.iter().filter_map(|text| text.parse().ok());
         let (stream, is_direct) = match connect_to_any(&pods).await {
             Ok(stream) => (stream, true),
             Err(_) => (connect_to_any(&Vec::from_iter(declared)).await?, false),
@@ -182,16 +169,12 @@ impl Poller {
         };
         let exchange = async {
             let name = ServerName::try_from(SERVER_NAME)?;
-            let stream = TlsConnector::from(Arc::new(config))
-                .connect(name, stream)
-                .await?;
+            let stream = TlsConnector::from(Arc::new(config)).connect(name, stream).await?;
             let body = serde_json::to_string(&request)?;
             anyhow::Ok(runtime::http_client::send_request(stream, "POST", PATH, body).await?)
         };
         let response = timeout(POLL_TIMEOUT + RESPONSE_TIMEOUT, exchange).await;
-        let response = response
-            .with_context(|| address.to_string())?
-            .context(address)?;
+        let response = response.with_context(|| address.to_string())?.context(address)?;
         match response.status() {
             StatusCode::NO_CONTENT => {}
             StatusCode::OK => {
@@ -203,10 +186,7 @@ impl Poller {
             status => {
                 let rejection = serde_json::from_str::<RejectionBody>(response.body());
                 let message = rejection.map(|body| body.message).unwrap_or_default();
-                bail!(
-                    "{address}: {status}: {:.256}",
-                    message.escape_debug().to_string()
-                );
+                bail!("{address}: {status}: {:.256}", message.escape_debug().to_string());
             }
         }
         Ok(is_direct)
@@ -233,9 +213,7 @@ impl Poller {
 
 async fn connect_to_any(addresses: &[SocketAddr]) -> anyhow::Result<TcpStream> {
     let first = addresses.first().context("there is no valid address")?;
-    let attempts = addresses
-        .iter()
-        .map(|address| Box::pin(TcpStream::connect(address)));
+    let attempts = addresses.iter().map(|address| Box::pin(TcpStream::connect(address)));
     let connected = timeout(CONNECT_TIMEOUT, select_ok(attempts)).await;
     Ok(connected.context(*first)?.context(*first)?.0)
 }

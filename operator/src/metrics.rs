@@ -166,11 +166,7 @@ impl Metrics {
             "Enrolment and certificate requests from members, by request and outcome",
             metrics.enrolments.clone(),
         );
-        registry.register(
-            "leader",
-            "1 while this replica is the leader",
-            metrics.leader.clone(),
-        );
+        registry.register("leader", "1 while this replica is the leader", metrics.leader.clone());
         registry.register(
             "reconciles",
             "Reconciles, by kind and outcome",
@@ -181,11 +177,7 @@ impl Metrics {
             "Duration of one reconcile",
             metrics.reconcile_seconds.clone(),
         );
-        registry.register(
-            "applies",
-            "Objects applied to the API server",
-            metrics.applies.clone(),
-        );
+        registry.register("applies", "Objects applied to the API server", metrics.applies.clone());
         registry.register(
             "status_writes",
             "Status updates written to the API server",
@@ -234,14 +226,10 @@ impl Metrics {
 
     /// Updates the gauge of recent unencrypted flows from the GroupMembers' statuses.
     pub(crate) fn update_unencrypted_flow_gauge(&self, members: &[Arc<GroupMember>]) {
-        let exposures = members
-            .iter()
-            .filter_map(|it| it.status.as_ref()?.exposure.as_ref());
+        let exposures = members.iter().filter_map(|it| it.status.as_ref()?.exposure.as_ref());
         let recent = exposures.flat_map(|it| {
             let since = it.update_time.0.as_second() - FLOW_IDLE_TIMEOUT_SECONDS;
-            it.flows
-                .iter()
-                .filter(move |flow| flow.last_seen_time.0.as_second() >= since)
+            it.flows.iter().filter(move |flow| flow.last_seen_time.0.as_second() >= since)
         });
         for direction in [FlowDirection::Inbound, FlowDirection::Outbound] {
             for reason in [Outsider, Refused, Migrating, NoRule, Exception] {
@@ -262,8 +250,7 @@ impl Metrics {
 
     /// Updates the gauge of nodes whose pods need an agent. `running` lists the nodes that have one.
     pub(crate) fn update_missing_agent_gauge(&self, nodes: usize) {
-        self.nodes_without_agent
-            .set(i64::try_from(nodes).unwrap_or(i64::MAX));
+        self.nodes_without_agent.set(i64::try_from(nodes).unwrap_or(i64::MAX));
     }
 
     /// Links that members do not know yet have no series, because they carry no traffic.
@@ -271,10 +258,7 @@ impl Metrics {
         self.links_up.clear();
         for group in groups {
             for link in link::list_active(group) {
-                let labels = LinkLabels {
-                    group: group.name_any(),
-                    link: link.link.name.clone(),
-                };
+                let labels = LinkLabels { group: group.name_any(), link: link.link.name.clone() };
                 let is_up = link.reason == link::REASON_ESTABLISHED;
                 self.links_up.get_or_create(&labels).set(is_up.into());
             }
@@ -287,30 +271,15 @@ impl Metrics {
         self.update_unencrypted_flow_gauge(&[]);
         for kind in RECONCILED_KINDS {
             for outcome in std::iter::once("Success").chain(Error::METRIC_LABELS) {
-                drop(
-                    self.reconciles
-                        .get_or_create(&ReconcileOutcomeLabels { kind, outcome }),
-                );
+                drop(self.reconciles.get_or_create(&ReconcileOutcomeLabels { kind, outcome }));
             }
-            drop(
-                self.status_writes
-                    .get_or_create(&ResourceKindLabel { kind }),
-            );
+            drop(self.status_writes.get_or_create(&ResourceKindLabel { kind }));
         }
         for step in ["HandOver", "Remove", "Replace"] {
             drop(self.rollout_steps.get_or_create(&RolloutStepLabel { step }));
         }
-        for decision in [
-            "NotSelected",
-            "AlreadyInjected",
-            "Injected",
-            "Skipped",
-            "Refused",
-        ] {
-            drop(
-                self.injections
-                    .get_or_create(&InjectionDecisionLabel { decision }),
-            );
+        for decision in ["NotSelected", "AlreadyInjected", "Injected", "Skipped", "Refused"] {
+            drop(self.injections.get_or_create(&InjectionDecisionLabel { decision }));
         }
     }
 }

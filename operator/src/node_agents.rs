@@ -47,10 +47,7 @@ pub(crate) async fn label_nodes(context: Context) {
 pub(crate) async fn update_pods(context: Context) {
     let context = &context;
     let reconcile = |namespace: String| async move {
-        let (updates, reads) = context
-            .cache
-            .index
-            .track(|view| plan_pod_updates(view, &namespace));
+        let (updates, reads) = context.cache.index.track(|view| plan_pod_updates(view, &namespace));
         let mut delays = Vec::new();
         for (pod, update) in updates {
             let result = match update {
@@ -58,14 +55,8 @@ pub(crate) async fn update_pods(context: Context) {
                     set_readiness_gate(context, &pod, patch).await
                 }
                 PodUpdate::RepairLabels(patch) => {
-                    patch_pod(
-                        context,
-                        &pod.namespace,
-                        &pod.name,
-                        patch,
-                        "gets its labels back",
-                    )
-                    .await
+                    patch_pod(context, &pod.namespace, &pod.name, patch, "gets its labels back")
+                        .await
                 }
                 PodUpdate::Leave(patch) if may_leave(context, &pod) => {
                     patch_pod(context, &pod.namespace, &pod.name, patch, "leaves").await
@@ -85,29 +76,18 @@ pub(crate) async fn update_pods(context: Context) {
         }
         (reads, delays.into_iter().min())
     };
-    context
-        .cache
-        .index
-        .for_each_changed_namespace(reconcile)
-        .await;
+    context.cache.index.for_each_changed_namespace(reconcile).await;
 }
 
 fn may_leave(context: &Context, pod: &PodName) -> bool {
     let feeds = lock(&context.feeds);
-    feeds
-        .as_ref()
-        .is_some_and(|feeds| feeds.has_released(&pod.uid, clock::now()))
+    feeds.as_ref().is_some_and(|feeds| feeds.has_released(&pod.uid, clock::now()))
 }
 
 async fn set_readiness_gate(context: &Context, pod: &PodName, patch: Value) -> Result<(), Error> {
-    let PodName {
-        namespace, name, ..
-    } = pod;
+    let PodName { namespace, name, .. } = pod;
     let pods = Api::<Pod>::namespaced(context.client.clone(), namespace);
-    match pods
-        .patch_status(name, &PatchParams::default(), &Patch::Strategic(patch))
-        .await
-    {
+    match pods.patch_status(name, &PatchParams::default(), &Patch::Strategic(patch)).await {
         Err(kube::Error::Api(status)) if status.code == 404 => Ok(()),
         patched => (patched.map(drop))
             .api_context(|| format!("set the readiness gate of pod {namespace}/{name}")),
@@ -152,9 +132,7 @@ async fn patch_pod(
     action: &str,
 ) -> Result<(), Error> {
     let pods = Api::<Pod>::namespaced(context.client.clone(), namespace);
-    let patched = pods
-        .patch_metadata(name, &PatchParams::default(), &Patch::Merge(patch))
-        .await;
+    let patched = pods.patch_metadata(name, &PatchParams::default(), &Patch::Merge(patch)).await;
     patched.api_context(|| format!("label pod {namespace}/{name}"))?;
     tracing::info!(namespace, pod = name, "a running pod {action}");
     Ok(())

@@ -18,12 +18,8 @@ pub(crate) fn check_key_servers(
     is_new_group: bool,
 ) -> Result<(), String> {
     let ordinals = 0..observed.set.as_ref().map_or(0, |it| it.replicas);
-    let missing = ordinals.filter(|it| {
-        !observed
-            .servers
-            .get(it)
-            .map_or(is_new_group, |it| it.supports_pair_keys)
-    });
+    let missing = ordinals
+        .filter(|it| !observed.servers.get(it).map_or(is_new_group, |it| it.supports_pair_keys));
     join_truncated(missing.map(|it| format!("key server {it}"))).map_or(Ok(()), |names| {
         Err(format!(
             "`keying: Pairs` waits until all key servers are upgraded and respond: {names}"
@@ -33,16 +29,11 @@ pub(crate) fn check_key_servers(
 
 pub(crate) fn check_members(context: &Context, group: &GetVpnGroup) -> Result<(), String> {
     let key = GroupKey::from_group(group);
-    let on_feed = context.with_topic(key, |topic| {
-        topic.map(MembershipTopic::members_without_pair_keys)
-    });
+    let on_feed =
+        context.with_topic(key, |topic| topic.map(MembershipTopic::members_without_pair_keys));
     let all = || {
         (context.cache.index).read(|view| {
-            join_truncated(
-                list_pods(view, key)
-                    .iter()
-                    .map(|pod| format!("`{}`", pod.name)),
-            )
+            join_truncated(list_pods(view, key).iter().map(|pod| format!("`{}`", pod.name)))
         })
     };
     on_feed.unwrap_or_else(all).map_or(Ok(()), |names| {
@@ -71,13 +62,9 @@ pub(crate) fn report_key_warning(context: &Context, member: PodName, warning: Ke
             pod.pod.clone().filter(|_| pod.uid == member.uid)
         });
         if let Some(pod) = pod {
-            events
-                .log_and_publish(&*pod, message, "Publish", &note)
-                .await;
+            events.log_and_publish(&*pod, message, "Publish", &note).await;
         } else if let Some(host) = cache.members.get(&member.namespace, &member.name) {
-            events
-                .log_and_publish(&*host, message, "Publish", &note)
-                .await;
+            events.log_and_publish(&*host, message, "Publish", &note).await;
         }
     });
 }

@@ -58,10 +58,7 @@ pub async fn write_if_changed<K: NamespacedResource, S: Serialize + PartialEq>(
         patch["metadata"]["resourceVersion"] = json!(object.meta().resource_version);
     }
     let parameters = PatchParams::apply(labels::STATUS_FIELD_MANAGER).force();
-    match api
-        .patch_status(&name, &parameters, &Patch::Apply(&patch))
-        .await
-    {
+    match api.patch_status(&name, &parameters, &Patch::Apply(&patch)).await {
         Ok(_) => {
             let writes = &context.metrics.status_writes;
             writes.get_or_create(&ResourceKindLabel { kind }).inc();
@@ -87,12 +84,8 @@ pub(crate) fn migration_requeue_delay(
     if before != after {
         return Some(NEXT_STEP_DELAY);
     }
-    let waited = now().0.as_second()
-        - after
-            .filter(|it| it.from.is_some())?
-            .since_time
-            .0
-            .as_second();
+    let waited =
+        now().0.as_second() - after.filter(|it| it.from.is_some())?.since_time.0.as_second();
     Some(Duration::from_secs(if waited < 120 { 1 } else { 3 }))
 }
 

@@ -66,10 +66,7 @@ pub async fn run(arguments: Arguments) -> anyhow::Result<()> {
     let (trigger, shutdown) =
         Shutdown::with_signal_handlers().context("cannot install signal handlers")?;
     let health = Health::new();
-    health.block_readiness(
-        "watches",
-        "waiting for the initial list of all watched resources",
-    );
+    health.block_readiness("watches", "waiting for the initial list of all watched resources");
     let client = create_client(&arguments).await?;
     tracing::info!(
         version = runtime::version::number(),
@@ -114,12 +111,8 @@ pub async fn run(arguments: Arguments) -> anyhow::Result<()> {
     };
     let feeds = start_endpoints(&context, &serving, &shutdown, &mut servers).await?;
     health.unblock_readiness("endpoints");
-    let mut leader_task = tokio::spawn(run_leader_election(
-        context.clone(),
-        serving,
-        feeds,
-        shutdown.clone(),
-    ));
+    let mut leader_task =
+        tokio::spawn(run_leader_election(context.clone(), serving, feeds, shutdown.clone()));
     let mut shutdown_signal = shutdown.clone();
     let result = tokio::select! {
         // Check for shutdown first, so that tasks that exit because of it are not reported as
@@ -132,9 +125,7 @@ pub async fn run(arguments: Arguments) -> anyhow::Result<()> {
     };
     trigger.request_shutdown();
     if !leader_task.is_finished()
-        && tokio::time::timeout(SHUTDOWN_TIMEOUT, &mut leader_task)
-            .await
-            .is_err()
+        && tokio::time::timeout(SHUTDOWN_TIMEOUT, &mut leader_task).await.is_err()
     {
         tracing::warn!(
             "the leader election task did not stop before the shutdown timeout; another replica will take over when the lease expires"
@@ -172,9 +163,7 @@ fn spawn_readiness_task(
 
 /// Binds a TCP listener to `address`. `flag` names the command-line option in errors.
 async fn bind(flag: &str, address: SocketAddr) -> anyhow::Result<TcpListener> {
-    TcpListener::bind(address)
-        .await
-        .with_context(|| format!("{flag} {address}"))
+    TcpListener::bind(address).await.with_context(|| format!("{flag} {address}"))
 }
 
 /// Keeps the gauges that are derived from the cache up to date. Never returns.
@@ -190,9 +179,7 @@ async fn update_gauges(context: Context) {
         runtime::lock(&context.traffic).prune(&context.metrics);
         let nodes = context.cache.index.read(count_nodes_without_agent);
         context.metrics.update_missing_agent_gauge(nodes);
-        context
-            .metrics
-            .update_link_gauge(&context.cache.groups.all());
+        context.metrics.update_link_gauge(&context.cache.groups.all());
     }
 }
 
@@ -210,13 +197,7 @@ async fn start_endpoints(
         let router = webhook::router(context.clone(), serving.identity.clone());
         let listener = bind("--webhook-listen", arguments.webhook_listen).await?;
         let (tls, shutdown) = (serving.webhook_tls.clone(), shutdown.clone());
-        servers.spawn(https::serve(
-            WEBHOOK_CONNECTION_LIMITS,
-            listener,
-            tls,
-            router,
-            shutdown,
-        ));
+        servers.spawn(https::serve(WEBHOOK_CONNECTION_LIMITS, listener, tls, router, shutdown));
     }
     if arguments.enrolment == FeatureToggle::Enabled {
         let feeds = FeedHandle::default();
@@ -232,10 +213,7 @@ async fn start_endpoints(
         };
         if let Some(address) = arguments.external_listen {
             servers.spawn(https::serve(
-                EndpointLimits {
-                    name: "external",
-                    ..ENROLMENT_CONNECTION_LIMITS
-                },
+                EndpointLimits { name: "external", ..ENROLMENT_CONNECTION_LIMITS },
                 bind("--external-listen", address).await?,
                 serving.external_tls.clone(),
                 enrolment::host_router(state.clone()),
@@ -245,13 +223,7 @@ async fn start_endpoints(
         let router = enrolment::router(state);
         let listener = bind("--enrolment-listen", arguments.enrolment_listen).await?;
         let (tls, shutdown) = (serving.enrolment_tls.clone(), shutdown.clone());
-        servers.spawn(https::serve(
-            ENROLMENT_CONNECTION_LIMITS,
-            listener,
-            tls,
-            router,
-            shutdown,
-        ));
+        servers.spawn(https::serve(ENROLMENT_CONNECTION_LIMITS, listener, tls, router, shutdown));
     }
     Ok(feed_inputs)
 }
@@ -387,14 +359,8 @@ mod tests {
 
         // The kernel accepts this connection, but the server never reads the request.
         tokio::time::pause();
-        let error = objects
-            .get("settings")
-            .await
-            .expect_err("the request times out");
-        assert!(
-            error.to_string().contains("did not respond within"),
-            "{error}"
-        );
+        let error = objects.get("settings").await.expect_err("the request times out");
+        assert!(error.to_string().contains("did not respond within"), "{error}");
 
         tokio::time::resume();
         let event = br#"{"type":"ADDED","object":{"metadata":{"name":"settings"}}}"#;

@@ -31,9 +31,7 @@ pub(crate) async fn run(client: &Client, arguments: &Arguments) -> anyhow::Resul
     if members.is_empty() {
         return Ok(print_output(format_args!("no member pods remain\n"))?);
     }
-    let counts = members
-        .iter()
-        .map(|(name, pods)| format!("{name} ({pods})"));
+    let counts = members.iter().map(|(name, pods)| format!("{name} ({pods})"));
     bail!(
         "uninstalling would cut off the member pods in these namespaces: {}\n\
          Run `kubectl getvpn uninstall`, which unprotects them first. \

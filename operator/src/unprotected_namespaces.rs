@@ -23,10 +23,7 @@ fn config_maps(context: &Context) -> Api<ConfigMap> {
 
 async fn fetch(context: &Context) -> Result<Option<ConfigMap>, Error> {
     let listed = config_maps(context).list(&by_name(CONFIG_MAP)).await;
-    Ok(listed
-        .api_context(|| format!("read the ConfigMap {CONFIG_MAP}"))?
-        .items
-        .pop())
+    Ok(listed.api_context(|| format!("read the ConfigMap {CONFIG_MAP}"))?.items.pop())
 }
 
 /// Reads from the API server, because the namespace may have been created a moment ago.
@@ -37,30 +34,18 @@ pub(crate) async fn fetch_mark(
     if context.cache.namespaces.is_none() {
         return Ok(None);
     }
-    let listed = Api::<Namespace>::all(context.client.clone())
-        .list_metadata(&by_name(name))
-        .await;
-    let Some(namespace) = listed
-        .api_context(|| format!("read namespace {name}"))?
-        .items
-        .pop()
+    let listed = Api::<Namespace>::all(context.client.clone()).list_metadata(&by_name(name)).await;
+    let Some(namespace) = listed.api_context(|| format!("read namespace {name}"))?.items.pop()
     else {
         return Ok(None);
     };
     let Some(placement) = NamespaceMark::read_placement(&namespace.metadata) else {
         return Ok(None);
     };
-    let entries = fetch(context)
-        .await?
-        .and_then(|record| record.data)
-        .unwrap_or_default();
-    let has_left = entries
-        .get(name)
-        .is_some_and(|uid| Some(uid) == namespace.metadata.uid.as_ref());
-    Ok(Some(NamespaceMark {
-        placement,
-        has_left,
-    }))
+    let entries = fetch(context).await?.and_then(|record| record.data).unwrap_or_default();
+    let has_left =
+        entries.get(name).is_some_and(|uid| Some(uid) == namespace.metadata.uid.as_ref());
+    Ok(Some(NamespaceMark { placement, has_left }))
 }
 
 /// Also drops the entries of namespaces that are gone.
@@ -88,9 +73,7 @@ pub(crate) async fn record(context: &Context, name: &str) -> Result<(), Error> {
                 data: Some([(name.to_owned(), namespace.uid().unwrap_or_default())].into()),
                 ..ConfigMap::default()
             };
-            config_maps(context)
-                .create(&PostParams::default(), &record)
-                .await
+            config_maps(context).create(&PostParams::default(), &record).await
         }
     };
     (written.map(drop)).api_context(|| format!("record that namespace {name} has left its group"))
@@ -98,19 +81,10 @@ pub(crate) async fn record(context: &Context, name: &str) -> Result<(), Error> {
 
 pub(crate) async fn forget(context: &Context, name: &str) -> Result<(), Error> {
     let records = &context.cache.owned.config_maps;
-    if records
-        .get(&context.arguments.namespace, CONFIG_MAP)
-        .is_none()
-    {
+    if records.get(&context.arguments.namespace, CONFIG_MAP).is_none() {
         return Ok(());
     }
-    match merge_patch(
-        &config_maps(context),
-        CONFIG_MAP,
-        json!({ "data": { name: null } }),
-    )
-    .await
-    {
+    match merge_patch(&config_maps(context), CONFIG_MAP, json!({ "data": { name: null } })).await {
         Err(kube::Error::Api(status)) if status.code == 404 => Ok(()),
         result => {
             (result.map(drop)).api_context(|| format!("record that namespace {name} joins a group"))

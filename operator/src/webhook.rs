@@ -60,15 +60,10 @@ pub fn router(context: Context, identity: watch::Receiver<Arc<OperatorIdentity>>
         context,
         decide: decide_injection,
     };
-    let protected = WebhookState {
-        decide: decide_injection_in_protected_namespace,
-        ..webhook.clone()
-    };
+    let protected =
+        WebhookState { decide: decide_injection_in_protected_namespace, ..webhook.clone() };
     Router::new()
-        .route(
-            PROTECT_WEBHOOK_PATH,
-            post(handle_admission_review).with_state(protected),
-        )
+        .route(PROTECT_WEBHOOK_PATH, post(handle_admission_review).with_state(protected))
         .route(WEBHOOK_PATH, post(handle_admission_review))
         .layer(DefaultBodyLimit::max(MAX_ADMISSION_REVIEW_BYTES))
         .with_state(webhook)
@@ -105,17 +100,11 @@ async fn handle_admission_review(
         // Use the cache only if this namespace is synced. Otherwise a GroupMember that selects the
         // pod could be missing from the cache.
         let is_synced = cache.is_namespace_synced(namespace);
-        is_synced.then(|| {
-            cache
-                .index
-                .read(|view| Arc::clone(view.settings(namespace)))
-        })
+        is_synced.then(|| cache.index.read(|view| Arc::clone(view.settings(namespace))))
     };
     let (review, decision, resources) = webhook.decide_injection(&body, &from_cache, None).await?;
     if !needs_current_resources(&decision, resources.catalog()) {
-        return Ok(Json(build_response(
-            context, &review, &decision, &resources, started,
-        )));
+        return Ok(Json(build_response(context, &review, &decision, &resources, started)));
     }
     // To save memory, drop the parsed request while waiting for the API server.
     let namespace = namespace_from_admission_review(&review).to_owned();
@@ -138,15 +127,9 @@ async fn handle_admission_review(
     let resources = match is_current {
         true => from_cache(&namespace).ok_or(StatusCode::SERVICE_UNAVAILABLE)?,
         false => {
-            let add_shared = |resources| {
-                cache
-                    .index
-                    .lock()
-                    .add_other_namespaces(&namespace, resources)
-            };
-            let resources = webhook
-                .live_namespaces
-                .fetch_resources(&namespace, add_shared);
+            let add_shared =
+                |resources| cache.index.lock().add_other_namespaces(&namespace, resources);
+            let resources = webhook.live_namespaces.fetch_resources(&namespace, add_shared);
             resources.await.map_err(unavailable)?
         }
     };
@@ -158,9 +141,7 @@ async fn handle_admission_review(
         (review, decision, _) =
             decide(mark.map_err(|error| unavailable(error.to_string()))?).await?;
     }
-    Ok(Json(build_response(
-        context, &review, &decision, &resources, started,
-    )))
+    Ok(Json(build_response(context, &review, &decision, &resources, started)))
 }
 
 impl WebhookState {
@@ -293,9 +274,7 @@ fn is_valid_pod_name_prefix(text: &str) -> bool {
     let is_valid_label = |label: &str, last: bool| {
         let bytes = label.as_bytes();
         bytes.first().copied().is_some_and(is_alphanumeric)
-            && bytes
-                .iter()
-                .all(|byte| is_alphanumeric(*byte) || *byte == b'-')
+            && bytes.iter().all(|byte| is_alphanumeric(*byte) || *byte == b'-')
             && (last || bytes.last().copied().is_some_and(is_alphanumeric))
     };
     let mut labels_reversed = text.rsplit('.').enumerate();
@@ -317,13 +296,7 @@ fn report_injection_failure(
         return;
     }
     let reason = notice.reason.as_str();
-    runtime::log_event!(
-        message,
-        namespace,
-        pod = name,
-        reason,
-        note = notice.message
-    );
+    runtime::log_event!(message, namespace, pod = name, reason, note = notice.message);
     let is_affected = |member: &&Arc<GroupMember>| notice.members.contains(&member.name_any());
     for member in resources.borrow_owner().members.iter().filter(is_affected) {
         // Publish the Event on the GroupMember, because the pod does not exist yet. The pod's
@@ -344,9 +317,7 @@ mod tests {
             assert!(is_valid_pod_name_prefix(name), "{name}");
         }
         let long = "a".repeat(254);
-        let invalid_names = [
-            "", "Web", "-a", "a.-b", "a-.b", "a..b", "call 555", "a\nb", &long,
-        ];
+        let invalid_names = ["", "Web", "-a", "a.-b", "a-.b", "a..b", "call 555", "a\nb", &long];
         for text in invalid_names {
             assert!(!is_valid_pod_name_prefix(text), "{text}");
         }

@@ -35,10 +35,7 @@ impl<S> Layer<S> for TimeoutLayer {
     type Service = TimeoutService<S>;
 
     fn layer(&self, inner: S) -> TimeoutService<S> {
-        TimeoutService {
-            inner,
-            limit: self.0,
-        }
+        TimeoutService { inner, limit: self.0 }
     }
 }
 
@@ -99,11 +96,7 @@ struct TimeoutBody<B> {
 
 impl<B> TimeoutBody<B> {
     fn new(body: B, limit: Duration) -> Self {
-        Self {
-            body: Box::pin(body),
-            limit,
-            deadline: Box::pin(sleep(limit)),
-        }
+        Self { body: Box::pin(body), limit, deadline: Box::pin(sleep(limit)) }
     }
 }
 

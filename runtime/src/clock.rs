@@ -12,9 +12,7 @@ pub fn now() -> Instant {
 
 /// Returns the wall-clock time since the Unix epoch, or zero if the clock is set to before 1970.
 pub fn since_epoch() -> Duration {
-    SystemTime::now()
-        .duration_since(UNIX_EPOCH)
-        .unwrap_or(Duration::ZERO)
+    SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or(Duration::ZERO)
 }
 
 #[cfg(test)]

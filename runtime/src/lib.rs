@@ -36,7 +36,5 @@ pub fn format_error_chain(error: &dyn std::error::Error) -> String {
 
 /// Locks `mutex`, ignoring poisoning, so that a panic in one task does not spread to other tasks.
 pub fn lock<T>(mutex: &std::sync::Mutex<T>) -> std::sync::MutexGuard<'_, T> {
-    mutex
-        .lock()
-        .unwrap_or_else(std::sync::PoisonError::into_inner)
+    mutex.lock().unwrap_or_else(std::sync::PoisonError::into_inner)
 }

@@ -120,10 +120,7 @@ pub fn parse_private_key(bytes: &[u8], file: &str) -> Result<PrivateKeyDer<'stat
         .ok()
         .and_then(|kind| PrivateKeyDer::from_pem(kind, der.to_vec()))
         .ok_or_else(|| {
-            PemError(format!(
-                "unsupported key format {}; convert the key to PKCS#8",
-                key.label
-            ))
+            PemError(format!("unsupported key format {}; convert the key to PKCS#8", key.label))
         })
 }
 

@@ -33,11 +33,7 @@ pub fn print_output(text: fmt::Arguments<'_>) -> io::Result<()> {
 
 /// Writes a line to stderr. Errors are ignored, because there is nowhere left to report them.
 pub fn print_error(line: fmt::Arguments<'_>) {
-    let _ = writeln!(
-        io::stderr().lock(),
-        "{}",
-        escape_control_chars(&line.to_string())
-    );
+    let _ = writeln!(io::stderr().lock(), "{}", escape_control_chars(&line.to_string()));
 }
 
 /// Like `eprintln!`, but does not panic. Formats its arguments and calls [`print_error`].
@@ -63,11 +59,7 @@ fn escape_control_chars(text: &str) -> String {
 pub fn shell_quote(path: impl AsRef<Path>) -> String {
     let path = path.as_ref().to_string_lossy();
     // Keep a leading `-` from being parsed as an option.
-    let prefix = if path.starts_with('-') && path != "-" {
-        "./"
-    } else {
-        ""
-    };
+    let prefix = if path.starts_with('-') && path != "-" { "./" } else { "" };
     // Quoting fails only for NUL bytes, which no path contains.
     format!("{prefix}{}", shlex::try_quote(&path).unwrap_or_default())
 }
@@ -78,10 +70,7 @@ mod tests {
 
     #[test]
     fn terminal_escapes_become_json_escapes() {
-        assert_eq!(
-            escape_control_chars("a\t\x1b[1m\u{9b}\r\n"),
-            "a\t\\u001b[1m\\u009b\\u000d\n"
-        );
+        assert_eq!(escape_control_chars("a\t\x1b[1m\u{9b}\r\n"), "a\t\\u001b[1m\\u009b\\u000d\n");
     }
 
     #[test]

@@ -56,18 +56,13 @@ fn read_with_size_limit(mut reader: impl Read) -> io::Result<Zeroizing<Vec<u8>>>
         let mut larger = Zeroizing::new(Vec::with_capacity(capacity + 1));
         larger.extend_from_slice(&bytes);
         bytes = larger;
-        reader
-            .by_ref()
-            .take((capacity - bytes.len()) as u64)
-            .read_to_end(&mut bytes)?;
+        reader.by_ref().take((capacity - bytes.len()) as u64).read_to_end(&mut bytes)?;
         if bytes.len() < capacity {
             return Ok(bytes);
         }
     }
-    let message = format!(
-        "file is larger than {} MiB; split it or check the path",
-        MAX_FILE_BYTES >> 20
-    );
+    let message =
+        format!("file is larger than {} MiB; split it or check the path", MAX_FILE_BYTES >> 20);
     Err(io::Error::new(io::ErrorKind::FileTooLarge, message))
 }
 
@@ -269,15 +264,8 @@ mod tests {
 
     #[test]
     fn rejects_binary_utf32_and_truncated_utf16() {
-        let utf32: Vec<u8> = "edge"
-            .chars()
-            .flat_map(|c| u32::from(c).to_le_bytes())
-            .collect();
-        for bytes in [
-            [&b"\xff\xfe\0\0"[..], &utf32].concat(),
-            utf32,
-            b"name: edge\0\0".to_vec(),
-        ] {
+        let utf32: Vec<u8> = "edge".chars().flat_map(|c| u32::from(c).to_le_bytes()).collect();
+        for bytes in [[&b"\xff\xfe\0\0"[..], &utf32].concat(), utf32, b"name: edge\0\0".to_vec()] {
             assert_eq!(decode(&bytes), Err(TextError::Binary), "{bytes:?}");
         }
         let truncated = decode(b"\xff\xfen\0a");

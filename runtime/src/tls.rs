@@ -41,11 +41,7 @@ pub enum TlsError {
     },
     /// The certificate and key do not match, or rustls rejected them.
     #[error("cannot use certificate {} with key {}: {cause}", certificate.display(), key.display())]
-    Credentials {
-        certificate: PathBuf,
-        key: PathBuf,
-        cause: String,
-    },
+    Credentials { certificate: PathBuf, key: PathBuf, cause: String },
 }
 
 /// Returns the aws-lc-rs crypto provider that all connections use.
@@ -60,11 +56,7 @@ pub fn fingerprint(certificate: &[u8]) -> String {
         SupportedCipherSuite::Tls13(suite) => suite.common.hash_provider,
     };
     let bytes = hash.hash(certificate);
-    bytes
-        .as_ref()
-        .iter()
-        .map(|it| format!("{it:02x}"))
-        .collect()
+    bytes.as_ref().iter().map(|it| format!("{it:02x}")).collect()
 }
 
 /// Builds a server configuration that requires a client certificate from a CA in `files.trust`.
@@ -79,10 +71,7 @@ pub fn build_server_config(files: &TlsFiles) -> Result<ServerConfig, TlsError> {
         .with_protocol_versions(&[&rustls::version::TLS13])
         .map_err(|error| build_credentials_error(files, error))?
         .with_client_cert_verifier(verifier)
-        .with_single_cert(
-            load_certificates(&files.certificate)?,
-            load_private_key(&files.key)?,
-        )
+        .with_single_cert(load_certificates(&files.certificate)?, load_private_key(&files.key)?)
         .map_err(|error| build_credentials_error(files, error))?;
     // Disable session tickets. A resumed session skips client verification, and the certificate may
     // have expired since.
@@ -110,9 +99,7 @@ pub fn build_client_config(files: &TlsFiles) -> Result<ClientConfig, TlsError> {
 /// verification failures as a warning, because peers may trust additional CAs.
 pub fn check_own_certificate(files: &TlsFiles, host: &str) -> Result<Option<String>, TlsError> {
     let Ok(name) = ServerName::try_from(host) else {
-        return Ok(Some(format!(
-            "`{host}` is neither a host name nor an address"
-        )));
+        return Ok(Some(format!("`{host}` is neither a host name nor an address")));
     };
     let chain = load_certificates(&files.certificate)?;
     let Some((leaf, intermediates)) = chain.split_first() else {
@@ -138,10 +125,9 @@ pub fn check_own_certificate(files: &TlsFiles, host: &str) -> Result<Option<Stri
             files.certificate.display(),
             files.trust.display()
         ))),
-        certificate_error => Ok(Some(format!(
-            "{}: {certificate_error}",
-            files.certificate.display()
-        ))),
+        certificate_error => {
+            Ok(Some(format!("{}: {certificate_error}", files.certificate.display())))
+        }
     }
 }
 
@@ -176,9 +162,7 @@ pub fn build_root_store(
     ca_certificates: Vec<CertificateDer<'static>>,
 ) -> Result<RootCertStore, Error> {
     let mut roots = RootCertStore::empty();
-    ca_certificates
-        .into_iter()
-        .try_for_each(|it| roots.add(it))?;
+    ca_certificates.into_iter().try_for_each(|it| roots.add(it))?;
     Ok(roots)
 }
 
@@ -193,10 +177,7 @@ pub fn client_builder(
 }
 
 fn build_file_error(path: &Path, cause: impl ToString) -> TlsError {
-    TlsError::File {
-        path: path.to_owned(),
-        cause: cause.to_string(),
-    }
+    TlsError::File { path: path.to_owned(), cause: cause.to_string() }
 }
 
 fn build_credentials_error(files: &TlsFiles, error: Error) -> TlsError {
@@ -228,16 +209,8 @@ mod tests {
         let directory = tempfile::tempdir().expect("temporary directory");
         let issued = rcgen::generate_simple_self_signed(["ks-0".to_owned()]).expect("certificate");
         let certificate = write(directory.path(), "c.pem", &issued.cert.pem());
-        let key = write(
-            directory.path(),
-            "k.pem",
-            &issued.signing_key.serialize_pem(),
-        );
-        let files = TlsFiles {
-            certificate: certificate.clone(),
-            key,
-            trust: certificate,
-        };
+        let key = write(directory.path(), "k.pem", &issued.signing_key.serialize_pem());
+        let files = TlsFiles { certificate: certificate.clone(), key, trust: certificate };
         assert!(build_server_config(&files).is_ok());
         assert!(build_client_config(&files).is_ok());
     }
@@ -256,9 +229,6 @@ mod tests {
         let directory = tempfile::tempdir().expect("temporary directory");
         let path = write(directory.path(), "empty.pem", "nothing here\n");
         let error = load_root_store(&path).expect_err("no certificate inside");
-        assert_eq!(
-            error.to_string(),
-            format!("{}: contains no PEM certificate", path.display())
-        );
+        assert_eq!(error.to_string(), format!("{}: contains no PEM certificate", path.display()));
     }
 }

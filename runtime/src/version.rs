@@ -68,9 +68,6 @@ mod tests {
 
     #[test]
     fn plain_cargo_build_has_dev_version() {
-        assert_eq!(
-            number().strip_suffix("-dev"),
-            Some(env!("CARGO_PKG_VERSION"))
-        );
+        assert_eq!(number().strip_suffix("-dev"), Some(env!("CARGO_PKG_VERSION")));
     }
 }

@@ -33,14 +33,12 @@ impl From<Error> for YamlError {
         Self {
             position: position.map(|location| (location.line(), location.column())),
             message: match error {
-                Error::Budget {
-                    breach: BudgetBreach::Nodes { .. },
-                    ..
-                } => format!("the file has more than {MAX_NODES} keys and values; remove entries"),
-                Error::Budget {
-                    breach: BudgetBreach::Depth { .. },
-                    ..
-                } => "values are nested more than 64 levels deep".to_owned(),
+                Error::Budget { breach: BudgetBreach::Nodes { .. }, .. } => {
+                    format!("the file has more than {MAX_NODES} keys and values; remove entries")
+                }
+                Error::Budget { breach: BudgetBreach::Depth { .. }, .. } => {
+                    "values are nested more than 64 levels deep".to_owned()
+                }
                 _ => error.render_with_formatter(&UserMessageFormatter),
             },
         }
@@ -58,10 +56,7 @@ pub fn parse<T: DeserializeOwned>(text: &str) -> Result<T, YamlError> {
             _ => parse_lenient(text).ok_or(error),
         })
         .map_err(|error| match text.trim() {
-            "" => YamlError {
-                position: None,
-                message: "the file is empty".to_owned(),
-            },
+            "" => YamlError { position: None, message: "the file is empty".to_owned() },
             _ => error.into(),
         })
 }
@@ -113,15 +108,8 @@ mod tests {
 
     #[test]
     fn accepts_null_fields_and_non_breaking_spaces() {
-        let host = |ports: &[u16]| Host {
-            name: "edge".to_owned(),
-            ports: ports.to_vec(),
-        };
-        for text in [
-            "name: edge",
-            "name: edge\nports:\n",
-            "ports: ~\nname:\u{a0}edge",
-        ] {
+        let host = |ports: &[u16]| Host { name: "edge".to_owned(), ports: ports.to_vec() };
+        for text in ["name: edge", "name: edge\nports:\n", "ports: ~\nname:\u{a0}edge"] {
             assert_eq!(parse(text), Ok(host(&[])), "{text:?}");
         }
         assert_eq!(parse("name:\u{a0}edge\nports: [22]"), Ok(host(&[22])));

@@ -52,12 +52,7 @@ impl NodeAddresses {
     fn from_subnet_prefixes(v4: [u8; 3], v6: [u16; 3]) -> Self {
         let ipv4 = |host| Ipv4Addr::new(v4[0], v4[1], v4[2], host);
         let ipv6 = |host| Ipv6Addr::new(v6[0], v6[1], v6[2], 0, 0, 0, 0, host);
-        Self {
-            ipv4: ipv4(2),
-            gateway_ipv4: ipv4(1),
-            ipv6: ipv6(2),
-            gateway_ipv6: ipv6(1),
-        }
+        Self { ipv4: ipv4(2), gateway_ipv4: ipv4(1), ipv6: ipv6(2), gateway_ipv6: ipv6(1) }
     }
 }
 
@@ -79,10 +74,7 @@ mod tests {
         let member = NodeAddresses::for_member(1);
         assert_eq!(member.ipv4, Ipv4Addr::new(10, 1, 1, 2));
         assert_eq!(member.gateway_ipv4, Ipv4Addr::new(10, 1, 1, 1));
-        assert_eq!(
-            member.ipv6,
-            "fd00:1:1::2".parse::<Ipv6Addr>().expect("address")
-        );
+        assert_eq!(member.ipv6, "fd00:1:1::2".parse::<Ipv6Addr>().expect("address"));
     }
 
     #[test]

@@ -50,10 +50,7 @@ pub enum LabError {
     },
     /// A system call failed.
     #[error("cannot {action}: {source}")]
-    System {
-        action: String,
-        source: std::io::Error,
-    },
+    System { action: String, source: std::io::Error },
     /// A lab process exited unexpectedly.
     #[error("{node} exited while {waiting_for}; last lines of {log}:\n{tail}", log = log.display())]
     ProcessExited {
@@ -114,11 +111,7 @@ impl LabError {
         path: impl AsRef<Path>,
     ) -> impl FnOnce(std::io::Error) -> Self {
         let path = path.as_ref().to_path_buf();
-        move |source| Self::File {
-            action,
-            path,
-            source,
-        }
+        move |source| Self::File { action, path, source }
     }
 
     /// Returns a `map_err` adapter that adds the operation to a system call error.
@@ -126,9 +119,6 @@ impl LabError {
         action: impl Into<String>,
     ) -> impl FnOnce(E) -> Self {
         let action = action.into();
-        move |source| Self::System {
-            action,
-            source: source.into(),
-        }
+        move |source| Self::System { action, source: source.into() }
     }
 }

@@ -38,9 +38,7 @@ pub(super) fn parse(texts: Texts, complete: fn(&mut Value)) -> Result<LoadedMani
     for (name, text) in texts {
         let (filtered, skipped) = blank_out_non_getvpn_documents(&text);
         let all_skipped = !skipped.is_empty()
-            && filtered
-                .lines()
-                .all(|line| line.is_empty() || line.starts_with('#'));
+            && filtered.lines().all(|line| line.is_empty() || line.starts_with('#'));
         loaded.skipped.extend(skipped);
         if all_skipped {
             continue;
@@ -56,8 +54,7 @@ pub(super) fn parse(texts: Texts, complete: fn(&mut Value)) -> Result<LoadedMani
                 }
                 let all = &mut loaded.manifests;
                 all.groups.extend(manifests.groups);
-                all.security_associations
-                    .extend(manifests.security_associations);
+                all.security_associations.extend(manifests.security_associations);
                 all.members.extend(manifests.members);
             }
             Err(errors) => messages.push(errors.to_string()),
@@ -65,11 +62,7 @@ pub(super) fn parse(texts: Texts, complete: fn(&mut Value)) -> Result<LoadedMani
     }
     let duplicates = find_duplicate_objects(&loaded.manifests);
     messages.extend((!duplicates.is_empty()).then(|| join_errors(&duplicates, "\n")));
-    if messages.is_empty() {
-        Ok(loaded)
-    } else {
-        Err(LabError::Usage(messages.join("\n")))
-    }
+    if messages.is_empty() { Ok(loaded) } else { Err(LabError::Usage(messages.join("\n"))) }
 }
 
 /// `-` means stdin, and a directory is expanded to its files.
@@ -94,10 +87,8 @@ pub(super) fn read_files(files: &[PathBuf]) -> Result<Texts, LabError> {
                         MANIFEST_EXTENSIONS.iter().any(|extension| it == *extension)
                     })
             };
-            paths = entries
-                .filter_map(|entry| Some(entry.ok()?.path()))
-                .filter(is_manifest)
-                .collect();
+            paths =
+                entries.filter_map(|entry| Some(entry.ok()?.path())).filter(is_manifest).collect();
             paths.sort();
         }
         for path in paths {
@@ -189,30 +180,18 @@ mod tests {
             path
         };
         file("a.yaml", UNRELATED_OBJECTS);
-        file(
-            "b.yaml",
-            &format!("# Ours.\n{UNRELATED_OBJECTS}---\n{GROUP}"),
-        );
+        file("b.yaml", &format!("# Ours.\n{UNRELATED_OBJECTS}---\n{GROUP}"));
         file("notes.txt", "not YAML: [");
         let found = read(&[home.path().to_owned()]).expect("the directory should load");
         assert_eq!(found.manifests.groups.len(), 1);
         assert_eq!(
             found.skipped,
-            [
-                "Namespace `wan`",
-                "Secret `psk`",
-                "Namespace `wan`",
-                "Secret `psk`"
-            ]
+            ["Namespace `wan`", "Secret `psk`", "Namespace `wan`", "Secret `psk`"]
         );
 
-        let wrong = format!(
-            "{UNRELATED_OBJECTS}---\n{}",
-            GROUP.replace("groupID: 7", "groupId: 7")
-        );
-        let error = read(&[file("wrong.yaml", &wrong)])
-            .expect_err("an unknown field")
-            .to_string();
+        let wrong =
+            format!("{UNRELATED_OBJECTS}---\n{}", GROUP.replace("groupID: 7", "groupId: 7"));
+        let error = read(&[file("wrong.yaml", &wrong)]).expect_err("an unknown field").to_string();
         assert!(error.contains("wrong.yaml:13"), "{error}");
         let misspelt = GROUP.replace("getvpn.dev", "getvpn.dve");
         let error = read(&[file("misspelt.yaml", &misspelt)])
@@ -222,10 +201,7 @@ mod tests {
         let long = "# \n".repeat(6 << 20);
         let error = read(&[file("long.yaml", &long)]).expect_err("an oversized file");
         let error = error.to_string();
-        assert!(
-            error.contains("long.yaml: file is larger than 16 MiB; split it"),
-            "{error}"
-        );
+        assert!(error.contains("long.yaml: file is larger than 16 MiB; split it"), "{error}");
         let twice = [file("one.yaml", GROUP), file("two.yaml", GROUP)];
         let error = read(&twice).expect_err("a duplicate object").to_string();
         assert_eq!(error, "GetVpnGroup `wan` is in two files");

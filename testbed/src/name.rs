@@ -44,11 +44,7 @@ impl FromStr for LabName {
             && text.len() <= MAX_NAME_LEN
             && text.bytes().all(allowed)
             && !text.starts_with('-');
-        if valid {
-            Ok(Self(text.to_owned()))
-        } else {
-            Err(InvalidLabName(text.to_owned()))
-        }
+        if valid { Ok(Self(text.to_owned())) } else { Err(InvalidLabName(text.to_owned())) }
     }
 }
 

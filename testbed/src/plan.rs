@@ -96,12 +96,7 @@ impl LabPlan {
             .collect::<Result<Vec<_>, _>>()?;
         let members = plan_members(&resources.members, &groups, members)?;
         let sites = plan_sites(&members, &clusters)?;
-        Ok(Self {
-            clusters,
-            groups,
-            members,
-            sites,
-        })
+        Ok(Self { clusters, groups, members, sites })
     }
 
     /// Returns the names of a node's gateways. The list is empty if the node connects directly to
@@ -114,9 +109,7 @@ impl LabPlan {
 
     /// Iterates over the key servers of all clusters.
     pub fn key_servers(&self) -> impl Iterator<Item = &KeyServerPlan> {
-        self.clusters
-            .iter()
-            .flat_map(|cluster| &cluster.key_servers)
+        self.clusters.iter().flat_map(|cluster| &cluster.key_servers)
     }
 }
 
@@ -156,11 +149,8 @@ fn plan_clusters(groups: &[GetVpnGroup]) -> Result<Vec<ClusterPlan>, LabError> {
         let Some(key_servers) = &group.spec.key_servers else {
             continue;
         };
-        let prefix = if clusters.is_empty() {
-            "ks".to_owned()
-        } else {
-            format!("ks{}", clusters.len() + 1)
-        };
+        let prefix =
+            if clusters.is_empty() { "ks".to_owned() } else { format!("ks{}", clusters.len() + 1) };
         let mut planned = Vec::new();
         for ordinal in 0..key_servers.replicas {
             let decrement = u8::try_from(ordinal)
@@ -183,10 +173,7 @@ fn plan_clusters(groups: &[GetVpnGroup]) -> Result<Vec<ClusterPlan>, LabError> {
                 )));
             }
         }
-        clusters.push(ClusterPlan {
-            group: group_name(group).to_owned(),
-            key_servers: planned,
-        });
+        clusters.push(ClusterPlan { group: group_name(group).to_owned(), key_servers: planned });
     }
     Ok(clusters)
 }
@@ -211,11 +198,7 @@ fn plan_group(
         let factor = parse_time_scale(name, text)?;
         scale_timers(&mut policy, factor);
     }
-    Ok(GroupPlan {
-        resource: group.clone(),
-        policy,
-        cluster,
-    })
+    Ok(GroupPlan { resource: group.clone(), policy, cluster })
 }
 
 fn get_annotation<'a>(all: Option<&'a BTreeMap<String, String>>, name: &str) -> Option<&'a str> {
@@ -241,10 +224,7 @@ fn scale_timers(policy: &mut GroupPolicy, factor: f64) {
         u32::try_from(milliseconds(u64::from(value), min)).unwrap_or(u32::MAX)
     };
     let seconds = |value: u32, min: u64| -> u32 {
-        let scaled = milliseconds(
-            u64::from(value).saturating_mul(1000),
-            min.saturating_mul(1000),
-        );
+        let scaled = milliseconds(u64::from(value).saturating_mul(1000), min.saturating_mul(1000));
         u32::try_from(scaled.div_ceil(1000)).unwrap_or(u32::MAX)
     };
     policy.activation_delay_ms = milliseconds_u32(policy.activation_delay_ms, 200);
@@ -328,11 +308,6 @@ fn assign_member_numbers(
                 number.filter(in_range).ok_or_else(invalid)
             })
             .collect(),
-        (Some(text), None) => text
-            .parse()
-            .ok()
-            .filter(in_range)
-            .map(following)
-            .ok_or_else(invalid),
+        (Some(text), None) => text.parse().ok().filter(in_range).map(following).ok_or_else(invalid),
     }
 }

@@ -31,9 +31,7 @@ pub const UNUSED_SECRET_NAME: &str = "unused";
 
 fn add_secret_ref(document: &mut Value) {
     if let Some(Value::Object(authentication)) = document.pointer_mut("/spec/authentication")
-        && authentication
-            .get("mode")
-            .is_some_and(|it| it == "PreSharedKey")
+        && authentication.get("mode").is_some_and(|it| it == "PreSharedKey")
     {
         authentication
             .entry("preSharedKeySecretRef")
@@ -69,18 +67,12 @@ impl ValidatedManifests {
     fn load_with(files: &[PathBuf], complete: fn(&mut Value)) -> Result<Self, LabError> {
         let names = files.iter().map(|file| file.display().to_string());
         let names = Vec::from_iter(names).join(", ");
-        Self::validate(
-            &names,
-            manifests::parse(manifests::read_files(files)?, complete)?,
-        )
+        Self::validate(&names, manifests::parse(manifests::read_files(files)?, complete)?)
     }
 
     /// Returns the resources of a lab that is started without a file.
     pub fn example() -> Result<Self, LabError> {
-        let (name, text) = (
-            "the built-in example",
-            include_str!("../../examples/quickstart.yaml"),
-        );
+        let (name, text) = ("the built-in example", include_str!("../../examples/quickstart.yaml"));
         Self::validate(
             name,
             manifests::parse(vec![(name.to_owned(), text.to_owned().into())], |_| {})?,
@@ -105,17 +97,12 @@ impl ValidatedManifests {
         let mut errors: Vec<_> = validation.rejections().collect();
         // List `NoSecurityAssociations` errors last, because they can result from the other errors.
         errors.sort_by_key(|rejection| rejection.reason == RejectionReason::NoSecurityAssociations);
-        let errors: Vec<String> = errors
-            .into_iter()
-            .map(|rejection| format!("{names}: {rejection}"))
-            .collect();
+        let errors: Vec<String> =
+            errors.into_iter().map(|rejection| format!("{names}: {rejection}")).collect();
         if !errors.is_empty() {
             return Err(LabError::Usage(crds::text::join_errors(&errors, "\n")));
         }
-        let accepted = validation
-            .groups
-            .iter()
-            .filter_map(|group| group.outcome.as_ref().ok());
+        let accepted = validation.groups.iter().filter_map(|group| group.outcome.as_ref().ok());
         let warnings: Vec<String> = accepted
             .flat_map(|validated| &validated.warnings)
             .map(|(association, warning)| format!("SecurityAssociation `{association}`: {warning}"))
@@ -129,9 +116,7 @@ impl ValidatedManifests {
         let mut notes = self.warnings.clone();
         if !self.skipped.is_empty() {
             let skipped = self.skipped.join(", ");
-            notes.push(format!(
-                "skipped objects that only a cluster needs: {skipped}"
-            ));
+            notes.push(format!("skipped objects that only a cluster needs: {skipped}"));
         }
         notes
     }
@@ -143,10 +128,7 @@ impl ValidatedManifests {
     /// Builds a group's policy from its GetVpnGroup and SecurityAssociations. Fails if the group
     /// does not exist or a key server would reject the policy.
     pub fn build_policy(&self, name: &str) -> Result<GroupPolicy, LabError> {
-        let mut groups = self
-            .groups
-            .iter()
-            .filter(|it| it.metadata.name.as_deref() == Some(name));
+        let mut groups = self.groups.iter().filter(|it| it.metadata.name.as_deref() == Some(name));
         if groups.any(|group| group.spec.external_key_servers.is_some()) {
             return Err(LabError::Usage(format!(
                 "GetVpnGroup `{name}` has `externalKeyServers`, so its policy cannot be built locally; remove this group from the input"

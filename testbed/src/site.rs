@@ -122,8 +122,7 @@ pub(super) fn parse_sites(
             };
             let site = &mut sites[index];
             if let Some(network) = network {
-                site.set_network(network)
-                    .map_err(|problem| invalid(item, problem))?;
+                site.set_network(network).map_err(|problem| invalid(item, problem))?;
             }
             if site.gateways.iter().all(|it| it.member != spec.member) {
                 site.gateways.push(Gateway {
@@ -163,10 +162,7 @@ impl Site {
                 ipv6,
                 gateway_ipv6: ipv6,
             },
-            networks: (
-                Ipv4Net::default(),
-                ipv6_subnet_containing(ipv6, NODE_PREFIX_LENS.1),
-            ),
+            networks: (Ipv4Net::default(), ipv6_subnet_containing(ipv6, NODE_PREFIX_LENS.1)),
             gateways: Vec::new(),
         }
     }
@@ -212,10 +208,7 @@ impl Site {
     /// Assigns addresses to the host and the gateways. Gateways get `.1`, `.2` and so on, skipping
     /// the host's address.
     fn assign_addresses(&mut self) {
-        let base = (
-            u32::from(self.networks.0.network()),
-            u128::from(self.networks.1.network()),
-        );
+        let base = (u32::from(self.networks.0.network()), u128::from(self.networks.1.network()));
         let ipv4 = |offset: u32| Ipv4Addr::from(base.0.wrapping_add(offset));
         let ipv6 = |offset: u128| Ipv6Addr::from(base.1.wrapping_add(offset));
         if self.has_host {
@@ -236,15 +229,11 @@ impl Site {
 }
 
 fn ipv4_subnet_containing(address: Ipv4Addr, length: u8) -> Ipv4Net {
-    Ipv4Net::new(address, length)
-        .map(|network| network.trunc())
-        .unwrap_or_default()
+    Ipv4Net::new(address, length).map(|network| network.trunc()).unwrap_or_default()
 }
 
 fn ipv6_subnet_containing(address: Ipv6Addr, length: u8) -> Ipv6Net {
-    Ipv6Net::new(address, length)
-        .map(|network| network.trunc())
-        .unwrap_or_default()
+    Ipv6Net::new(address, length).map(|network| network.trunc()).unwrap_or_default()
 }
 
 /// Rejects overlapping networks, sites without an IPv4 network, and gateway cycles.
@@ -263,10 +252,7 @@ fn validate_sites(sites: &[Site], nodes: &[(&str, NodeAddresses)]) -> Result<(),
         .collect();
     for site in sites {
         if find_upstream_gateways(sites, &site.name).contains(site.name.as_str()) {
-            return usage(format!(
-                "`{}` is behind itself; its gateways form a cycle",
-                site.name
-            ));
+            return usage(format!("`{}` is behind itself; its gateways form a cycle", site.name));
         }
         if !site.has_host {
             continue;
@@ -298,10 +284,8 @@ pub fn find_upstream_gateways<'a>(sites: &'a [Site], name: &str) -> BTreeSet<&'a
     let mut found = BTreeSet::new();
     let mut next = vec![name];
     while let Some(name) = next.pop() {
-        let gateways = sites
-            .iter()
-            .filter(|site| site.name == name)
-            .flat_map(|site| &site.gateways);
+        let gateways =
+            sites.iter().filter(|site| site.name == name).flat_map(|site| &site.gateways);
         for gateway in gateways {
             if found.insert(gateway.member.as_str()) {
                 next.push(&gateway.member);
@@ -342,11 +326,7 @@ fn add_upstream_routes<'a>(
     found: &mut Vec<SiteRoute<'a>>,
 ) {
     let mut add = |router| {
-        let route = SiteRoute {
-            router,
-            site,
-            next_hop: gateway.outer,
-        };
+        let route = SiteRoute { router, site, next_hop: gateway.outer };
         if !found.contains(&route) {
             found.push(route);
         }

@@ -25,15 +25,7 @@ const PACKAGES: [&str; 10] = [
     "util-linux",
     "wrk",
 ];
-const PROGRAMS: [&str; 7] = [
-    "etcd",
-    "flock",
-    "haproxy",
-    "iperf3",
-    "nginx",
-    "pgbouncer",
-    "wrk",
-];
+const PROGRAMS: [&str; 7] = ["etcd", "flock", "haproxy", "iperf3", "nginx", "pgbouncer", "wrk"];
 /// The files of PostgreSQL that the application runs or loads.
 const POSTGRES_FILES: [&str; 8] = [
     "bin/initdb",

@@ -59,10 +59,7 @@ pub(crate) fn run(arguments: &Arguments) -> Result<()> {
         target_directory().join("benchmarks")
     };
     let mut command = Command::new(directory.join("getvpn-bench"));
-    command
-        .arg("--output")
-        .arg(output)
-        .env("GETVPN_BIN_DIR", &directory);
+    command.arg("--output").arg(output).env("GETVPN_BIN_DIR", &directory);
     if arguments.requests {
         command.arg("--requests");
     }

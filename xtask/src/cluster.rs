@@ -194,19 +194,12 @@ pub(crate) fn run(action: &Action) -> Result<()> {
         Action::Up { nodes, kind } => bring_up(&paths, *nodes, kind),
         Action::Down => {
             down::down(&paths)?;
-            println!(
-                "the cluster is down; cached binaries remain in {}",
-                paths.cache.display()
-            );
+            println!("the cluster is down; cached binaries remain in {}", paths.cache.display());
             Ok(())
         }
         Action::Status => print_status(&paths),
         Action::Build => up::build(&paths, Versions::Current),
-        Action::Install {
-            profile,
-            packed,
-            applications,
-        } => {
+        Action::Install { profile, packed, applications } => {
             if status::status(&paths)?.is_none() {
                 bail!("no cluster is running; run `cargo xtask cluster up`");
             }
@@ -287,11 +280,7 @@ fn load_all(paths: &ClusterPaths, archives: &[PathBuf]) -> Result<()> {
 fn exec(paths: &ClusterPaths, machine: &str, command: &[String]) -> Result<()> {
     let records = ProcessTable::read(&paths.state)?;
     let machine = Machine::find(&records, machine)?;
-    let status = machine
-        .enter()
-        .args(command)
-        .status()
-        .context("cannot start nsenter")?;
+    let status = machine.enter().args(command).status().context("cannot start nsenter")?;
     std::process::exit(status.code().unwrap_or(1));
 }
 

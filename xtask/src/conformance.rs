@@ -109,18 +109,11 @@ impl Coverage {
                 );
             }
         }
-        Ok(Self {
-            rows,
-            exceptions,
-            tests,
-        })
+        Ok(Self { rows, exceptions, tests })
     }
 
     fn tests_for_row(&self, number: u16) -> Vec<&markers::MarkedTest> {
-        self.tests
-            .iter()
-            .filter(|test| test.rows.contains(&number))
-            .collect()
+        self.tests.iter().filter(|test| test.rows.contains(&number)).collect()
     }
 
     /// Returns whether `row` has a test, or is a "See N" reference to rows that all have tests.

@@ -46,10 +46,7 @@ impl Sysroot {
             let home = target_directory().join("debian").join(architecture.name());
             // Always download again to pick up package fixes.
             download(architecture, None, &CROSS_PACKAGES, &home).with_context(|| {
-                format!(
-                    "cannot download Debian packages for {}",
-                    architecture.name()
-                )
+                format!("cannot download Debian packages for {}", architecture.name())
             })?
         };
         Ok(Self { root, architecture })
@@ -185,10 +182,7 @@ impl Sysroot {
 
     fn dpkg_query(&self) -> Command {
         let mut command = Command::new("dpkg-query");
-        command
-            .env("LC_ALL", "C")
-            .arg("--admindir")
-            .arg(self.root.join("var/lib/dpkg"));
+        command.env("LC_ALL", "C").arg("--admindir").arg(self.root.join("var/lib/dpkg"));
         command
     }
 }
@@ -244,9 +238,7 @@ pub(super) fn ca_bundle() -> Result<Vec<u8>> {
 fn parse_needed_libraries(output: &str) -> Vec<&str> {
     let name_offset = |line: &'_ str| -> Option<usize> {
         let prefixes = ["Shared library: [", "program interpreter: "];
-        let mut ends = prefixes
-            .iter()
-            .map(|prefix| Some(line.find(prefix)? + prefix.len()));
+        let mut ends = prefixes.iter().map(|prefix| Some(line.find(prefix)? + prefix.len()));
         ends.find_map(|end| end)
     };
     output
@@ -312,30 +304,18 @@ fn download(
     if let Some(suite) = suite {
         let query = ["indextargets", "--format=$(REPO_URI)", "Label: Debian"];
         let mirrors = run(Command::new("apt-get").args(query))?;
-        let mirror = mirrors
-            .lines()
-            .next()
-            .context("apt knows no Debian mirror; run `apt-get update`")?;
-        let (sources, keys) = (
-            home.join("sources.list"),
-            "/usr/share/keyrings/debian-archive-keyring.gpg",
-        );
-        std::fs::write(
-            &sources,
-            format!("deb [signed-by={keys}] {mirror} {suite} main\n"),
-        )?;
-        other_sources.push(format!(
-            "--option=Dir::Etc::SourceList={}",
-            sources.display()
-        ));
+        let mirror =
+            mirrors.lines().next().context("apt knows no Debian mirror; run `apt-get update`")?;
+        let (sources, keys) =
+            (home.join("sources.list"), "/usr/share/keyrings/debian-archive-keyring.gpg");
+        std::fs::write(&sources, format!("deb [signed-by={keys}] {mirror} {suite} main\n"))?;
+        other_sources.push(format!("--option=Dir::Etc::SourceList={}", sources.display()));
         other_sources.push("--option=Dir::Etc::SourceParts=-".to_owned());
     }
     let apt = |arguments: &[&str]| -> Result<String> {
         let mut command = Command::new("apt-get");
         let option = |name: &str, value: &Path| format!("{name}={}", value.display());
-        command
-            .args(["--quiet", "--yes", "--no-install-recommends"])
-            .args(&other_sources);
+        command.args(["--quiet", "--yes", "--no-install-recommends"]).args(&other_sources);
         for option in [
             format!("APT::Architecture={name}"),
             format!("APT::Architectures={name}"),
@@ -371,9 +351,7 @@ fn unpack(file: &Path, root: &Path) -> Result<(String, String)> {
     run(Command::new("dpkg-deb").arg("--extract").args([file, root]))?;
     let control = run(Command::new("dpkg-deb").arg("--field").arg(file))?;
     let field = |name| control_field(&control, name);
-    let package = field("Package")
-        .context("the control file has no Package field")?
-        .to_owned();
+    let package = field("Package").context("the control file has no Package field")?.to_owned();
     let listed = match (field("Multi-Arch"), field("Architecture")) {
         (Some("same"), Some(architecture)) => format!("{package}:{architecture}"),
         _ => package.clone(),
@@ -386,10 +364,7 @@ fn unpack(file: &Path, root: &Path) -> Result<(String, String)> {
         .map(|path| path.trim_start_matches('.').trim_end_matches('/'))
         .map(|path| if path.is_empty() { "/." } else { path })
         .collect();
-    std::fs::write(
-        info_dir.join(format!("{listed}.list")),
-        files.join("\n") + "\n",
-    )?;
+    std::fs::write(info_dir.join(format!("{listed}.list")), files.join("\n") + "\n")?;
     let control = control.replacen('\n', "\nStatus: install ok installed\n", 1);
     Ok((package, control.trim_end().to_owned() + "\n"))
 }
@@ -422,12 +397,7 @@ mod tests {
         let output = run(Command::new("ldd").arg(&program)).expect("ldd");
         let opened = output.lines().filter(|line| line.contains(" => /"));
         // The extra file is the dynamic loader.
-        assert_eq!(
-            files.len(),
-            opened.count() + 1,
-            "{output}\n{:?}",
-            files.keys()
-        );
+        assert_eq!(files.len(), opened.count() + 1, "{output}\n{:?}", files.keys());
         let packages = system.owning_packages(files.keys().map(String::as_str));
         let packages = packages.expect("packages");
         let library = packages.iter().find(|package| package.name == "libc6");
@@ -440,9 +410,6 @@ mod tests {
     fn parse_owners_skips_diversions() {
         let output = "diversion by dash from: /bin/sh\nlibc6:amd64: /lib/x86_64-linux-gnu/libc.so.6\n\
                     a, b:amd64: /usr/share/doc\n";
-        assert_eq!(
-            Vec::from_iter(parse_owners(output)),
-            ["a", "b:amd64", "libc6:amd64"]
-        );
+        assert_eq!(Vec::from_iter(parse_owners(output)), ["a", "b:amd64", "libc6:amd64"]);
     }
 }

@@ -68,12 +68,7 @@ impl Release {
         let (commit, sources) = (&self.commit, self.source_dir());
         files::create_dir_all(&sources)?;
         let archive = sources.with_extension("tar");
-        git(
-            commit,
-            Command::new("git")
-                .args(["archive", commit, "-o"])
-                .arg(&archive),
-        )?;
+        git(commit, Command::new("git").args(["archive", commit, "-o"]).arg(&archive))?;
         // Extract with fresh mtimes. With the commit's timestamps, cargo could treat another
         // release's build output as up to date.
         let mut reader = tar::Archive::new(fs::File::open(&archive)?);

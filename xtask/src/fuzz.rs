@@ -7,16 +7,8 @@ use anyhow::{Result, bail, ensure};
 
 use crate::{programs, root, target_directory, workspace};
 
-const TARGETS: [&str; 8] = [
-    "gikev2",
-    "gdoi",
-    "member",
-    "raft",
-    "certificate",
-    "admission",
-    "manifest",
-    "ios",
-];
+const TARGETS: [&str; 8] =
+    ["gikev2", "gdoi", "member", "raft", "certificate", "admission", "manifest", "ios"];
 
 /// Options of `cargo xtask fuzz`.
 #[derive(clap::Args)]
@@ -36,26 +28,15 @@ pub(crate) fn run(arguments: &Arguments) -> Result<()> {
     programs::require(&["c++", "tar"], "apt-get install g++")?;
     let mut build = workspace::cargo();
     build.args("build --workspace --locked --bin getvpn-fuzz --features fuzz/libfuzzer".split(' '));
-    build.env(
-        "RUSTC_WORKSPACE_WRAPPER",
-        root().join("e2e/fuzz/instrument.sh"),
-    );
+    build.env("RUSTC_WORKSPACE_WRAPPER", root().join("e2e/fuzz/instrument.sh"));
     programs::run_in_foreground(&mut build, "cannot build the fuzzer")?;
     let passed = std::thread::scope(|scope| {
         let run = |name| {
-            run_target(name, arguments)
-                .inspect_err(|error| eprintln!("{name}: {error:#}"))
-                .is_ok()
+            run_target(name, arguments).inspect_err(|error| eprintln!("{name}: {error:#}")).is_ok()
         };
-        let threads = Vec::from_iter(
-            arguments
-                .targets
-                .iter()
-                .map(|name| scope.spawn(move || run(name))),
-        );
-        threads
-            .into_iter()
-            .all(|thread| thread.join().unwrap_or(false))
+        let threads =
+            Vec::from_iter(arguments.targets.iter().map(|name| scope.spawn(move || run(name))));
+        threads.into_iter().all(|thread| thread.join().unwrap_or(false))
     });
     ensure!(passed, "a fuzz target failed");
     Ok(())
@@ -68,24 +49,16 @@ fn run_target(name: &str, arguments: &Arguments) -> Result<()> {
     let archive = root().join(format!("e2e/fuzz/corpus/{name}.tar.gz"));
     fs::create_dir_all(&corpus)?;
     if archive.exists() {
-        processes::run(
-            Command::new("tar")
-                .arg("-xzf")
-                .arg(&archive)
-                .current_dir(&corpus),
-        )?;
+        processes::run(Command::new("tar").arg("-xzf").arg(&archive).current_dir(&corpus))?;
     }
     let program = workspace::dev_bin_dir().join("getvpn-fuzz");
     let fuzzer = || {
         let mut command = Command::new(&program);
-        command
-            .current_dir(&directory)
-            .env("GETVPN_FUZZ_TARGET", name)
-            .args([
-                "-max_len=8192",
-                "-timeout=60",
-                "-exact_artifact_path=failure",
-            ]);
+        command.current_dir(&directory).env("GETVPN_FUZZ_TARGET", name).args([
+            "-max_len=8192",
+            "-timeout=60",
+            "-exact_artifact_path=failure",
+        ]);
         command
     };
     let time = format!("-max_total_time={}", u32::from(arguments.minutes) * 60);
@@ -115,9 +88,7 @@ fn run_target(name: &str, arguments: &Arguments) -> Result<()> {
     if arguments.save {
         fs::create_dir_all(&minimized)?;
         processes::run(
-            fuzzer()
-                .args(["-set_cover_merge=1", "-use_counters=0"])
-                .args([&minimized, &corpus]),
+            fuzzer().args(["-set_cover_merge=1", "-use_counters=0"]).args([&minimized, &corpus]),
         )?;
         processes::run(
             Command::new("tar")

@@ -16,13 +16,8 @@ use crate::{programs, root, workspace};
 use snapshot::Snapshot;
 
 /// Files and directories that the generators read or write.
-const PATHS: &[&str] = &[
-    "charts",
-    "crds/generated",
-    "docs/reference",
-    chart::ADMISSION_POLICIES,
-    dockerfile::PATH,
-];
+const PATHS: &[&str] =
+    &["charts", "crds/generated", "docs/reference", chart::ADMISSION_POLICIES, dockerfile::PATH];
 
 /// Options of `cargo xtask generate`.
 #[derive(clap::Args)]
@@ -34,11 +29,7 @@ pub(crate) struct Arguments {
 
 /// Writes the generated files, or verifies them with `--check`.
 pub(crate) fn run(arguments: &Arguments) -> Result<()> {
-    if arguments.check {
-        check()
-    } else {
-        write(root())
-    }
+    if arguments.check { check() } else { write(root()) }
 }
 
 /// Runs the generators in a temporary copy, and fails with a list of the files that they change.

@@ -77,9 +77,7 @@ pub(crate) fn load_prebuilt(paths: &ClusterPaths, directory: &Path, tag: &str) -
 
 /// Loads the most recently packed images into the cluster's nodes.
 pub(crate) fn load_all(paths: &ClusterPaths) -> Result<()> {
-    RECIPES
-        .iter()
-        .try_for_each(|recipe| load(paths, &archive_path(recipe.name)))
+    RECIPES.iter().try_for_each(|recipe| load(paths, &archive_path(recipe.name)))
 }
 
 fn image_name_parser() -> clap::builder::PossibleValuesParser {
@@ -115,10 +113,7 @@ pub(crate) fn run(arguments: &Arguments) -> Result<()> {
     }
     pack(&selected, &directory, tag)?;
     for recipe in selected.iter().filter(|_| arguments.load) {
-        load(
-            &ClusterPaths::from_environment()?,
-            &archive_path(recipe.name),
-        )?;
+        load(&ClusterPaths::from_environment()?, &archive_path(recipe.name))?;
     }
     Ok(())
 }
@@ -159,11 +154,7 @@ fn write_archives(recipes: &[&ImageRecipe], build: &BuildInputs<'_>) -> Result<(
         let file = archive_path(recipe.name);
         let digest = image.write(&file)?;
         let size = std::fs::metadata(&file)?.len() / 1024;
-        println!(
-            "{}  {digest}  {size} KiB  {}",
-            image.reference,
-            file.display()
-        );
+        println!("{}  {digest}  {size} KiB  {}", image.reference, file.display());
     }
     Ok(())
 }
@@ -186,20 +177,14 @@ pub(crate) fn pack_product(
 
 /// Returns the archive path for the image called `name`.
 fn archive_path(name: &str) -> PathBuf {
-    target_directory()
-        .join("images")
-        .join(format!("{name}.tar"))
+    target_directory().join("images").join(format!("{name}.tar"))
 }
 
 /// Builds the production binaries, checks that they are statically linked and returns their
 /// directory.
 fn build_static_binaries(names: &[&str], profile: &str) -> Result<PathBuf> {
     let directory = workspace::build_production(profile, names)?;
-    ensure_static(
-        &directory,
-        names,
-        &Sysroot::for_architecture(Architecture::host()?)?,
-    )?;
+    ensure_static(&directory, names, &Sysroot::for_architecture(Architecture::host()?)?)?;
     Ok(directory)
 }
 
@@ -208,11 +193,7 @@ pub(crate) fn ensure_static(directory: &Path, names: &[&str], system: &Sysroot) 
         let file = directory.join(name);
         let libraries = Vec::from_iter(system.shared_libraries(&file)?.into_keys());
         if !libraries.is_empty() {
-            bail!(
-                "{} is not statically linked: it needs {}",
-                file.display(),
-                libraries.join(", ")
-            );
+            bail!("{} is not statically linked: it needs {}", file.display(), libraries.join(", "));
         }
     }
     Ok(())
@@ -231,12 +212,7 @@ pub(crate) fn build_dev_binaries(names: &[&str], build: &mut Command) -> Result<
 pub(crate) fn strip(names: &[&str], from: &Path, to: &Path) -> Result<()> {
     files::create_dir_all(to)?;
     for name in names {
-        processes::run(
-            Command::new("strip")
-                .arg("-o")
-                .arg(to.join(name))
-                .arg(from.join(name)),
-        )?;
+        processes::run(Command::new("strip").arg("-o").arg(to.join(name)).arg(from.join(name)))?;
     }
     Ok(())
 }
@@ -272,21 +248,14 @@ mod tests {
         let recipe = RECIPES.iter().find(|recipe| recipe.name == "gm-sidecar");
         let (image, packages) = recipe.expect("a recipe").image(&build).expect("an image");
         for name in ["ca-certificates", "libc6", "libnftables1", "nftables"] {
-            for file in [
-                format!("var/lib/dpkg/status.d/{name}"),
-                format!("usr/share/doc/{name}/copyright"),
-            ] {
+            for file in
+                [format!("var/lib/dpkg/status.d/{name}"), format!("usr/share/doc/{name}/copyright")]
+            {
                 assert!(image.files.contains_key(&file), "no {file}");
             }
-            assert!(
-                packages.iter().any(|package| package.name == name),
-                "{name}"
-            );
+            assert!(packages.iter().any(|package| package.name == name), "{name}");
         }
         assert!(image.files.contains_key("usr/share/doc/getvpn/NOTICES"));
-        assert_eq!(
-            image.labels["org.opencontainers.image.source"],
-            "https://example.com/getvpn"
-        );
+        assert_eq!(image.labels["org.opencontainers.image.source"], "https://example.com/getvpn");
     }
 }

@@ -56,10 +56,7 @@ pub(crate) fn run(arguments: &Arguments) -> Result<()> {
     let measurements = measure_all(&program)?;
     if arguments.release {
         for measurement in &measurements {
-            println!(
-                "{:<40} {:>12.1}",
-                measurement.name, measurement.instructions
-            );
+            println!("{:<40} {:>12.1}", measurement.name, measurement.instructions);
         }
         return Ok(());
     }
@@ -73,17 +70,12 @@ pub(crate) fn run(arguments: &Arguments) -> Result<()> {
     let mut regressions = Vec::new();
     for measurement in &measurements {
         let (name, instructions) = (&measurement.name, measurement.instructions);
-        let expected = baseline
-            .iter()
-            .find(|measurement| measurement.name == *name)
-            .ok_or_else(|| {
+        let expected =
+            baseline.iter().find(|measurement| measurement.name == *name).ok_or_else(|| {
                 anyhow!("{BASELINE_PATH} has no baseline for {name}: run with --update")
             })?;
         let change = instructions / expected.instructions - 1.0;
-        println!(
-            "{name:<40} {instructions:>12.1}  {:>+6.2} %",
-            change * 100.0
-        );
+        println!("{name:<40} {instructions:>12.1}  {:>+6.2} %", change * 100.0);
         if change > TOLERANCE {
             regressions.push(format!(
                 "{name}: {instructions:.1} instructions, {:.1} before",
@@ -169,10 +161,9 @@ fn callgrind(program: &Path, case: &str, iterations: u64) -> Result<u64> {
 
 /// Parses the instruction total from a callgrind file's `totals:` line, falling back to `summary:`.
 fn parse_total(text: &str) -> Option<u64> {
-    ["totals: ", "summary: "].iter().find_map(|key| {
-        text.lines()
-            .find_map(|line| line.strip_prefix(key)?.trim().parse().ok())
-    })
+    ["totals: ", "summary: "]
+        .iter()
+        .find_map(|key| text.lines().find_map(|line| line.strip_prefix(key)?.trim().parse().ok()))
 }
 
 fn read_baseline(path: &Path) -> Result<Vec<Measurement>> {
@@ -212,9 +203,7 @@ mod tests {
     fn multicast_rekey_cost_is_independent_of_member_count() {
         let measurements = read_baseline(&crate::root().join(BASELINE_PATH)).expect("baseline");
         let cost = |name: &str| {
-            let measurement = measurements
-                .iter()
-                .find(|measurement| measurement.name == name);
+            let measurement = measurements.iter().find(|measurement| measurement.name == name);
             measurement.expect("a case of that name").instructions
         };
         let one = cost("multicast-rekey-to-1-member");

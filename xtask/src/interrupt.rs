@@ -19,11 +19,8 @@ extern "C" fn handle_signal(_signal: c_int) {
 /// Installs handlers so that SIGINT and SIGTERM set a flag instead of terminating the process. The
 /// caller must poll the flag.
 pub(crate) fn install_handlers() -> Result<()> {
-    let action = SigAction::new(
-        SigHandler::Handler(handle_signal),
-        SaFlags::SA_RESTART,
-        SigSet::empty(),
-    );
+    let action =
+        SigAction::new(SigHandler::Handler(handle_signal), SaFlags::SA_RESTART, SigSet::empty());
     for signal in [Signal::SIGINT, Signal::SIGTERM] {
         // SAFETY: the handler only stores to an atomic, which is async-signal-safe (see
         // signal-safety(7)).

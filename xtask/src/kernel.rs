@@ -21,10 +21,7 @@ pub(crate) struct Arguments {
 }
 
 pub(crate) fn run(arguments: &Arguments) -> Result<()> {
-    programs::require(
-        &["qemu-system-x86_64", "depmod", "xz"],
-        "xtask/setup --release",
-    )?;
+    programs::require(&["qemu-system-x86_64", "depmod", "xz"], "xtask/setup --release")?;
     let bin_dir = match &arguments.programs {
         Some(directory) => std::path::absolute(directory)?,
         None => workspace::build_production("release", &crate::sbom::SHIPPED_BINARIES)?,
@@ -46,17 +43,7 @@ pub(crate) fn run(arguments: &Arguments) -> Result<()> {
     guest
         .arg(&arguments.package)
         .arg(ClusterPaths::from_environment()?.cache.join("kernels"))
-        .args([
-            "env",
-            "GETVPN_HOST_SEEDS=0..2",
-            &format!("GETVPN_BIN_DIR={}", bin_dir.display()),
-        ])
-        .args([
-            tests,
-            "--ignored",
-            "--nocapture",
-            "stock_kernel::",
-            "generated_hosts::",
-        ]);
+        .args(["env", "GETVPN_HOST_SEEDS=0..2", &format!("GETVPN_BIN_DIR={}", bin_dir.display())])
+        .args([tests, "--ignored", "--nocapture", "stock_kernel::", "generated_hosts::"]);
     programs::run_in_foreground(&mut guest, "the tests failed on the stock kernel")
 }

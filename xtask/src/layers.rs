@@ -24,61 +24,22 @@ const ALLOWED: &[(&str, &[&str])] = &[
     ("gm-core", &["crds", "gdoi", "gikev2"]),
     ("keyserver-core", &["crds", "gdoi", "gikev2"]),
     ("operator-core", &["crds"]),
-    (
-        "gm-sidecar-member",
-        &["crds", "gdoi", "gikev2", "gm-core", "runtime"],
-    ),
+    ("gm-sidecar-member", &["crds", "gdoi", "gikev2", "gm-core", "runtime"]),
     (
         "gm-sidecar-agent",
-        &[
-            "crds",
-            "gikev2",
-            "gm-core",
-            "gm-sidecar-member",
-            "operator-core",
-            "runtime",
-        ],
+        &["crds", "gikev2", "gm-core", "gm-sidecar-member", "operator-core", "runtime"],
     ),
     (
         "gm-sidecar",
-        &[
-            "crds",
-            "gikev2",
-            "gm-core",
-            "gm-sidecar-agent",
-            "gm-sidecar-member",
-            "runtime",
-        ],
+        &["crds", "gikev2", "gm-core", "gm-sidecar-agent", "gm-sidecar-member", "runtime"],
     ),
-    (
-        "keyserver",
-        &["crds", "gdoi", "gikev2", "keyserver-core", "runtime"],
-    ),
+    ("keyserver", &["crds", "gdoi", "gikev2", "keyserver-core", "runtime"]),
     ("operator", &["crds", "gikev2", "operator-core", "runtime"]),
-    (
-        "testbed",
-        &["crds", "operator-core", "processes", "runtime", "sites"],
-    ),
+    ("testbed", &["crds", "operator-core", "processes", "runtime", "sites"]),
     ("sites", &["crds", "gikev2", "operator-core", "runtime"]),
-    (
-        "kubectl-getvpn",
-        &[
-            "crds",
-            "gikev2",
-            "operator-core",
-            "runtime",
-            "sites",
-            "testbed",
-        ],
-    ),
-    (
-        "instructions",
-        &["crds", "gikev2", "gm-core", "keyserver-core"],
-    ),
-    (
-        "e2e-exposition",
-        &["gm-sidecar-member", "keyserver", "operator", "runtime"],
-    ),
+    ("kubectl-getvpn", &["crds", "gikev2", "operator-core", "runtime", "sites", "testbed"]),
+    ("instructions", &["crds", "gikev2", "gm-core", "keyserver-core"]),
+    ("e2e-exposition", &["gm-sidecar-member", "keyserver", "operator", "runtime"]),
     (
         "e2e",
         &[
@@ -121,15 +82,7 @@ const ALLOWED: &[(&str, &[&str])] = &[
     ),
     (
         "simulation",
-        &[
-            "crds",
-            "gdoi",
-            "gikev2",
-            "gm-core",
-            "gm-sidecar-member",
-            "keyserver-core",
-            "runtime",
-        ],
+        &["crds", "gdoi", "gikev2", "gm-core", "gm-sidecar-member", "keyserver-core", "runtime"],
     ),
     ("cluster-simulation", &["crds", "gm-core", "operator-core"]),
     (
@@ -147,40 +100,13 @@ const ALLOWED: &[(&str, &[&str])] = &[
             "simulation",
         ],
     ),
-    (
-        "soak",
-        &[
-            "crds",
-            "e2e",
-            "e2e-cluster",
-            "operator-core",
-            "processes",
-            "runtime",
-            "testbed",
-        ],
-    ),
-    (
-        "core-tests",
-        &[
-            "crds",
-            "gdoi",
-            "gikev2",
-            "gm-core",
-            "keyserver-core",
-            "test-support",
-        ],
-    ),
+    ("soak", &["crds", "e2e", "e2e-cluster", "operator-core", "processes", "runtime", "testbed"]),
+    ("core-tests", &["crds", "gdoi", "gikev2", "gm-core", "keyserver-core", "test-support"]),
     ("xtask", &["e2e-cluster", "processes"]),
 ];
 
 /// Crates that must not use I/O, clocks or the operating system's entropy.
-const PURE: &[&str] = &[
-    "gdoi",
-    "gikev2",
-    "gm-core",
-    "keyserver-core",
-    "operator-core",
-];
+const PURE: &[&str] = &["gdoi", "gikev2", "gm-core", "keyserver-core", "operator-core"];
 
 /// Attribute with which a pure crate enables the lists of `clippy.toml`, without whitespace.
 const PURITY_LINTS: &str = "#![cfg_attr(not(test),forbid(clippy::disallowed_macros,clippy::disallowed_methods,clippy::disallowed_types))]";
@@ -202,10 +128,8 @@ const IMPURE: &[(&str, &str)] = &[
 
 /// Runs all checks and prints each violation.
 pub(crate) fn run() -> Result<()> {
-    let metadata = MetadataCommand::new()
-        .current_dir(root())
-        .exec()
-        .context("cargo metadata failed")?;
+    let metadata =
+        MetadataCommand::new().current_dir(root()).exec().context("cargo metadata failed")?;
     let mut violations = check_crates(&metadata)?;
     violations.extend(check_dependencies_page()?);
     for package in metadata.workspace_packages() {
@@ -226,10 +150,7 @@ pub(crate) fn run() -> Result<()> {
     for violation in &violations {
         eprintln!("layers: {violation}");
     }
-    bail!(
-        "{} dependencies break the architecture (ARCHITECTURE.md, \"Layers\")",
-        violations.len()
-    )
+    bail!("{} dependencies break the architecture (ARCHITECTURE.md, \"Layers\")", violations.len())
 }
 
 /// Reports the third-party workspace dependencies that the dependencies page does not list.
@@ -252,18 +173,13 @@ fn check_dependencies_page() -> Result<Vec<String>> {
 }
 
 fn check_crates(metadata: &Metadata) -> Result<Vec<String>> {
-    let resolve = metadata
-        .resolve
-        .as_ref()
-        .context("cargo metadata resolved nothing")?;
+    let resolve = metadata.resolve.as_ref().context("cargo metadata resolved nothing")?;
 
     let mut violations = Vec::new();
     for id in &metadata.workspace_members {
         let from = metadata[id].name.as_str();
         let Some((_, allowed)) = ALLOWED.iter().find(|(member, _)| *member == from) else {
-            violations.push(format!(
-                "{from} is not in the table of layers (xtask/src/layers.rs)"
-            ));
+            violations.push(format!("{from} is not in the table of layers (xtask/src/layers.rs)"));
             continue;
         };
         for dependency in normal_dependencies(&resolve[id]) {
@@ -293,22 +209,15 @@ fn check_crates(metadata: &Metadata) -> Result<Vec<String>> {
 fn check_pure_dependencies(package: &str) -> Result<Vec<String>> {
     let output = Command::new(env!("CARGO"))
         .current_dir(root())
-        .args([
-            "tree", "--locked", "-p", package, "-e", "normal", "--prefix", "none", "-f", "{p}",
-        ])
+        .args(["tree", "--locked", "-p", package, "-e", "normal", "--prefix", "none", "-f", "{p}"])
         .output()
         .context("cannot start cargo tree")?;
     if !output.status.success() {
-        bail!(
-            "cargo tree -p {package}: {}",
-            String::from_utf8_lossy(&output.stderr)
-        );
+        bail!("cargo tree -p {package}: {}", String::from_utf8_lossy(&output.stderr));
     }
     let tree = String::from_utf8_lossy(&output.stdout);
-    let dependencies: BTreeSet<&str> = tree
-        .lines()
-        .filter_map(|line| line.split_whitespace().next())
-        .collect();
+    let dependencies: BTreeSet<&str> =
+        tree.lines().filter_map(|line| line.split_whitespace().next()).collect();
     Ok(IMPURE
         .iter()
         .filter(|(name, _)| dependencies.contains(name))

@@ -11,10 +11,7 @@ use crate::{root, tools};
 
 fn cargo_deny(checks: &[&str]) -> Result<Command> {
     let mut command = Command::new(tools::cargo_deny()?);
-    command
-        .current_dir(root())
-        .args(["--locked", "check"])
-        .args(checks);
+    command.current_dir(root()).args(["--locked", "check"]).args(checks);
     Ok(command)
 }
 
@@ -22,10 +19,7 @@ fn cargo_deny(checks: &[&str]) -> Result<Command> {
 pub(crate) fn check(run: &TestRun) -> Result<()> {
     // Fetch first, because cargo-deny also reads crates for other platforms that no build has
     // downloaded.
-    if run.check_command(
-        "crates of every platform",
-        cargo().args(["fetch", "--locked"]),
-    )? {
+    if run.check_command("crates of every platform", cargo().args(["fetch", "--locked"]))? {
         run.check_command("licences", &cargo_deny(&["bans", "licenses", "sources"])?)?;
     }
     Ok(())

@@ -162,8 +162,7 @@ fn root() -> &'static Path {
         let package = std::env::var_os("CARGO_MANIFEST_DIR")
             .map_or_else(|| PathBuf::from(env!("CARGO_MANIFEST_DIR")), PathBuf::from);
         let root = package.parent();
-        root.expect("xtask is one level below the workspace root")
-            .to_owned()
+        root.expect("xtask is one level below the workspace root").to_owned()
     });
     &ROOT
 }

@@ -80,10 +80,7 @@ impl<'a> Nextest<'a> {
             return Ok(None);
         }
         let metadata = ["metadata", "--format-version=1", "--locked", "--no-deps"];
-        files::write(
-            &run.stage_file("metadata", "json"),
-            processes::run(cargo().args(metadata))?,
-        )?;
+        files::write(&run.stage_file("metadata", "json"), processes::run(cargo().args(metadata))?)?;
         let mut list = workspace::without_cargo_env(Command::new(&program));
         list.args([
             "nextest",
@@ -94,17 +91,9 @@ impl<'a> Nextest<'a> {
             "--message-format=json",
         ]);
         list.args(&excluded);
-        files::write(
-            &run.stage_file("binaries", "json"),
-            processes::run(&mut list)?,
-        )?;
+        files::write(&run.stage_file("binaries", "json"), processes::run(&mut list)?)?;
         let reasons = conformance::ignore_reasons()?;
-        Ok(Some(Self {
-            run,
-            program,
-            retries,
-            ignore_reasons: reasons,
-        }))
+        Ok(Some(Self { run, program, retries, ignore_reasons: reasons }))
     }
 
     /// Runs the tests of `stage`. Skips those that need root if the process is not root.
@@ -112,11 +101,8 @@ impl<'a> Nextest<'a> {
         let mut pending = self.list(stage)?;
         let mut filter = format!("({})", stage.filter);
         for test in pending.extract_if(.., |test| !programs::is_root() && self.needs_root(test)) {
-            self.run
-                .skip_test(&test, self.ignore_reason(&test).unwrap_or_default());
-            let (_, name) = test
-                .split_once('$')
-                .context("test name has no `binary$` prefix")?;
+            self.run.skip_test(&test, self.ignore_reason(&test).unwrap_or_default());
+            let (_, name) = test.split_once('$').context("test name has no `binary$` prefix")?;
             filter.push_str(&format!(" - test(={name})"));
         }
         if pending.is_empty() {
@@ -168,16 +154,11 @@ impl<'a> Nextest<'a> {
     /// `package::binary$module::function`.
     fn list(&self, stage: &Stage) -> Result<BTreeSet<String>> {
         let list = processes::run(
-            self.command("list", &stage.filter, stage.ignored)
-                .arg("--message-format=json"),
+            self.command("list", &stage.filter, stage.ignored).arg("--message-format=json"),
         )?;
         let list: Value = serde_json::from_str(&list)?;
         let mut tests = BTreeSet::new();
-        for suite in list["rust-suites"]
-            .as_object()
-            .context("nextest lists no suites")?
-            .values()
-        {
+        for suite in list["rust-suites"].as_object().context("nextest lists no suites")?.values() {
             let [package, binary] =
                 ["package-name", "binary-name"].map(|key| suite[key].as_str().unwrap_or_default());
             for (name, case) in suite["testcases"].as_object().into_iter().flatten() {
@@ -197,27 +178,18 @@ impl<'a> Nextest<'a> {
             Ignored::Only => "--run-ignored=only",
         };
         let mut command = Command::new(&self.program);
-        command
-            .current_dir(root())
-            .args(["nextest", action, ignored, "-E", filter]);
-        command
-            .arg("--cargo-metadata")
-            .arg(self.run.stage_file("metadata", "json"));
-        command
-            .arg("--binaries-metadata")
-            .arg(self.run.stage_file("binaries", "json"));
+        command.current_dir(root()).args(["nextest", action, ignored, "-E", filter]);
+        command.arg("--cargo-metadata").arg(self.run.stage_file("metadata", "json"));
+        command.arg("--binaries-metadata").arg(self.run.stage_file("binaries", "json"));
         command
     }
 
     fn ignore_reason(&self, test: &str) -> Option<&str> {
-        self.ignore_reasons
-            .get(conformance::function_name(test))
-            .map(String::as_str)
+        self.ignore_reasons.get(conformance::function_name(test)).map(String::as_str)
     }
 
     fn needs_root(&self, test: &str) -> bool {
-        self.ignore_reason(test)
-            .is_some_and(|reason| reason.starts_with("needs root"))
+        self.ignore_reason(test).is_some_and(|reason| reason.starts_with("needs root"))
     }
 }
 
@@ -227,11 +199,7 @@ fn parse_results<'a>(events: &str, expected: &'a BTreeSet<String>) -> BTreeMap<&
     for event in parse_events(events).filter(|event| event["event"] == "ok") {
         let (test, was_retried) = parse_name(&event);
         if let Some(outcome) = results.get_mut(test) {
-            *outcome = if was_retried {
-                Outcome::Flaky
-            } else {
-                Outcome::Passed
-            };
+            *outcome = if was_retried { Outcome::Flaky } else { Outcome::Passed };
         }
     }
     results
@@ -241,8 +209,7 @@ fn parse_results<'a>(events: &str, expected: &'a BTreeSet<String>) -> BTreeMap<&
 /// name in that case.
 fn parse_name(event: &Value) -> (&str, bool) {
     let name = event["name"].as_str().unwrap_or_default();
-    name.split_once('#')
-        .map_or((name, false), |(test, _)| (test, true))
+    name.split_once('#').map_or((name, false), |(test, _)| (test, true))
 }
 
 /// Returns the location and the first line of the first panic of a failed test.
@@ -255,9 +222,7 @@ fn panic_message(events: &str, test: &str) -> Option<String> {
 }
 
 fn parse_events(events: &str) -> impl Iterator<Item = Value> {
-    events
-        .lines()
-        .filter_map(|line| serde_json::from_str(line).ok())
+    events.lines().filter_map(|line| serde_json::from_str(line).ok())
 }
 
 #[cfg(test)]
@@ -275,10 +240,7 @@ mod tests {
             {"type":"test","event":"failed","name":"g#2"}"#;
         let expected = ["a", "b", "c", "d", "e", "f", "g"].map(String::from).into();
         let outcomes = Vec::from_iter(parse_results(events, &expected).into_values());
-        assert_eq!(
-            outcomes,
-            [Passed, Failed, Failed, Failed, Failed, Flaky, Failed]
-        );
+        assert_eq!(outcomes, [Passed, Failed, Failed, Failed, Failed, Flaky, Failed]);
     }
 
     #[test]

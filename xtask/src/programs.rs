@@ -8,18 +8,12 @@ use processes::find_executable;
 /// Checks that all `programs` are installed. The error lists the missing programs and the `remedy`
 /// command.
 pub(crate) fn require(programs: &[&str], remedy: &str) -> Result<()> {
-    let missing: Vec<&str> = programs
-        .iter()
-        .copied()
-        .filter(|program| find_executable(program).is_none())
-        .collect();
+    let missing: Vec<&str> =
+        programs.iter().copied().filter(|program| find_executable(program).is_none()).collect();
     if missing.is_empty() {
         return Ok(());
     }
-    bail!(
-        "not installed: {}; run `{remedy}` first",
-        missing.join(", ")
-    )
+    bail!("not installed: {}; run `{remedy}` first", missing.join(", "))
 }
 
 /// Returns whether the process runs as root, which is required to create network namespaces.

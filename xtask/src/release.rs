@@ -136,14 +136,8 @@ pub(crate) fn run(arguments: &Arguments) -> Result<()> {
         all_images.extend(images);
         packages.push((*architecture, included));
     }
-    write_all(
-        &all_images,
-        &directory.join(format!("getvpn-images-{}.tar", version())),
-    )?;
-    let mut platforms: Vec<_> = architectures
-        .iter()
-        .map(|it| ("linux", it.name()))
-        .collect();
+    write_all(&all_images, &directory.join(format!("getvpn-images-{}.tar", version())))?;
+    let mut platforms: Vec<_> = architectures.iter().map(|it| ("linux", it.name())).collect();
     let mut other_plugins = Vec::new();
     if has_windows {
         let program = windows::build(&arguments.profile, &environment)?;
@@ -161,10 +155,7 @@ pub(crate) fn run(arguments: &Arguments) -> Result<()> {
     }
     manifests::write(&helm, &directory, registry)?;
     let sbom_json = serde_json::to_vec_pretty(&crates.to_sbom(&packages)?)?;
-    files::write(
-        &directory.join(format!("getvpn-{}.cdx.json", version())),
-        sbom_json,
-    )?;
+    files::write(&directory.join(format!("getvpn-{}.cdx.json", version())), sbom_json)?;
     let plugin = krew::manifest(&platforms, &directory, arguments.published_at.as_deref())?;
     files::write(&directory.join("getvpn.yaml"), plugin)?;
     finish(&directory)?;
@@ -184,11 +175,7 @@ fn buildable_architectures(requested: &[Architecture]) -> Result<Vec<Architectur
     for architecture in all {
         let is_requested = requested.contains(&architecture);
         if (is_requested || requested.is_empty())
-            && check_toolchain(
-                architecture.name(),
-                &architecture.missing_tools()?,
-                is_requested,
-            )?
+            && check_toolchain(architecture.name(), &architecture.missing_tools()?, is_requested)?
         {
             buildable.push(architecture);
         }
@@ -269,10 +256,7 @@ fn archive_name(program: &str, (os, architecture): Platform<'_>) -> String {
 
 /// Returns a `.tar.gz` archive with the binary `file`, the licence and the third-party notices.
 fn binary_archive(file: &Path, notices: &str) -> Result<Vec<u8>> {
-    let program = file
-        .file_name()
-        .context("the binary path has no file name")?
-        .to_string_lossy();
+    let program = file.file_name().context("the binary path has no file name")?.to_string_lossy();
     let licence = read(&root().join("LICENSE"))?;
     compress(&pack(&Tree::from([
         (program.into_owned(), Entry::File(0o755, read(file)?)),

@@ -24,16 +24,7 @@ pub(crate) fn version() -> &'static str {
 /// Returns the 7-character commit hash, with `-dirty` appended if there are uncommitted changes.
 /// Returns `None` outside a Git checkout.
 pub(crate) fn short_commit() -> Option<String> {
-    git(
-        root(),
-        &[
-            "describe",
-            "--always",
-            "--dirty",
-            "--abbrev=7",
-            "--exclude=*",
-        ],
-    )
+    git(root(), &["describe", "--always", "--dirty", "--abbrev=7", "--exclude=*"])
 }
 
 pub(crate) fn full_commit() -> Option<String> {
@@ -41,23 +32,15 @@ pub(crate) fn full_commit() -> Option<String> {
 }
 
 fn compute_version(sources: &Path) -> String {
-    let format = [
-        "log",
-        "-1",
-        "--abbrev=7",
-        "--date=format-local:%Y%m%d%H%M%S",
-        "--format=%cd.g%h",
-    ];
+    let format =
+        ["log", "-1", "--abbrev=7", "--date=format-local:%Y%m%d%H%M%S", "--format=%cd.g%h"];
     let Some(commit) = git(sources, &format) else {
         return format!("{VERSION}-dev");
     };
     if let Some(changes) = hash_uncommitted_changes(sources) {
         return format!("{VERSION}-{commit}.d{:07x}", changes >> 36);
     }
-    match git(
-        sources,
-        &["tag", "--points-at", "HEAD", &format!("v{VERSION}")],
-    ) {
+    match git(sources, &["tag", "--points-at", "HEAD", &format!("v{VERSION}")]) {
         Some(_) => VERSION.to_owned(),
         None => format!("{VERSION}-{commit}"),
     }
@@ -68,10 +51,7 @@ fn hash_uncommitted_changes(sources: &Path) -> Option<u64> {
     git(sources, &["status", "--porcelain"])?;
     let mut hasher = DefaultHasher::new();
     git(sources, &["diff", "--binary", "HEAD"]).hash(&mut hasher);
-    let untracked = git(
-        sources,
-        &["ls-files", "-z", "--others", "--exclude-standard"],
-    );
+    let untracked = git(sources, &["ls-files", "-z", "--others", "--exclude-standard"]);
     for file in untracked.unwrap_or_default().split_terminator('\0') {
         (file, std::fs::read(sources.join(file)).ok()).hash(&mut hasher);
     }
@@ -84,11 +64,8 @@ fn git(sources: &Path, arguments: &[&str]) -> Option<String> {
     if !sources.join(".git").exists() {
         return None;
     }
-    let output = run(Command::new("git")
-        .current_dir(sources)
-        .env("TZ", "UTC")
-        .args(arguments))
-    .ok()?;
+    let output =
+        run(Command::new("git").current_dir(sources).env("TZ", "UTC").args(arguments)).ok()?;
     let output = output.trim();
     (!output.is_empty()).then(|| output.to_owned())
 }
@@ -106,10 +83,8 @@ mod tests {
         let after = |script: &str| {
             let commit = "commit() { git add . && git -c user.name=test -c user.email=test@example.com commit -qm test; }";
             let mut shell = Command::new("sh");
-            run(shell
-                .current_dir(&directory)
-                .args(["-e", "-c", &format!("{commit}\n{script}")]))
-            .expect(script);
+            run(shell.current_dir(&directory).args(["-e", "-c", &format!("{commit}\n{script}")]))
+                .expect(script);
             compute_version(directory.path())
         };
         let versions = [
@@ -123,15 +98,8 @@ mod tests {
             after("commit"),
         ];
         assert_eq!(versions[2], VERSION);
-        assert_eq!(
-            BTreeSet::from_iter(&versions).len(),
-            versions.len(),
-            "{versions:?}"
-        );
+        assert_eq!(BTreeSet::from_iter(&versions).len(), versions.len(), "{versions:?}");
         let commit = git(directory.path(), &["rev-parse", "--short=7", "HEAD"]).expect("a commit");
-        assert!(
-            versions[7].ends_with(&format!(".g{commit}")),
-            "{versions:?}"
-        );
+        assert!(versions[7].ends_with(&format!(".g{commit}")), "{versions:?}");
     }
 }

@@ -42,10 +42,8 @@ impl CrateGraph {
 
     /// Adds `binaries` and their transitive dependencies.
     fn add_transitive(&mut self, metadata: &Metadata, binaries: &[&str]) -> Result<()> {
-        let graph = metadata
-            .resolve
-            .as_ref()
-            .context("cargo metadata returned no dependency graph")?;
+        let graph =
+            metadata.resolve.as_ref().context("cargo metadata returned no dependency graph")?;
         let workspace_packages = metadata.workspace_packages().into_iter();
         let mut pending: Vec<&PackageId> = workspace_packages
             .filter(|package| binaries.contains(&package.name.as_str()))
@@ -196,32 +194,20 @@ fn licence(package: &Package) -> Result<String> {
 
 /// Reads a crate's licence and notice files.
 fn licence_files(package: &Package) -> Result<Vec<String>> {
-    let directory = package
-        .manifest_path
-        .parent()
-        .context("the manifest path has no parent directory")?;
+    let directory =
+        package.manifest_path.parent().context("the manifest path has no parent directory")?;
     let mut files = Vec::new();
     for entry in std::fs::read_dir(directory).with_context(|| directory.to_string())? {
         let entry = entry?;
         let (path, name) = (entry.path(), entry.file_name());
         let name = name.to_string_lossy().to_uppercase();
-        let prefixes = [
-            "LICENSE",
-            "LICENCE",
-            "COPYING",
-            "COPYRIGHT",
-            "NOTICE",
-            "UNLICENSE",
-        ];
+        let prefixes = ["LICENSE", "LICENCE", "COPYING", "COPYRIGHT", "NOTICE", "UNLICENSE"];
         if path.is_file() && prefixes.iter().any(|prefix| name.starts_with(prefix)) {
             files.push(path);
         }
     }
     files.sort_unstable();
-    files
-        .iter()
-        .map(|file| read_normalized_text(file))
-        .collect()
+    files.iter().map(|file| read_normalized_text(file)).collect()
 }
 
 fn read_normalized_text(file: &Path) -> Result<String> {
@@ -254,10 +240,7 @@ mod tests {
             count += 1;
         }
         assert!(count > 200, "{output}");
-        assert!(
-            !bill.contains("pkg:cargo/proptest@"),
-            "dev dependencies must not be in the SBOM"
-        );
+        assert!(!bill.contains("pkg:cargo/proptest@"), "dev dependencies must not be in the SBOM");
     }
 
     #[test]

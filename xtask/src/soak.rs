@@ -62,11 +62,7 @@ impl Arguments {
 
 pub(crate) fn run(arguments: &Arguments) -> Result<()> {
     cluster::check_prerequisites()?;
-    let tested_release = arguments
-        .release
-        .as_deref()
-        .map(Release::find)
-        .transpose()?;
+    let tested_release = arguments.release.as_deref().map(Release::find).transpose()?;
     if !arguments.packed {
         workspace::build_with_tool(&arguments.profile, PROGRAM)?;
         images::pack_all(&arguments.profile)?;
@@ -97,11 +93,7 @@ pub(crate) fn run(arguments: &Arguments) -> Result<()> {
     down::down(paths)?;
     let result = cluster::start(paths, NODE_COUNT, &arguments.cluster)
         .and_then(|()| soak(arguments, paths, &events_file, first_release.as_ref()));
-    for log in fs::read_dir(paths.log_dir())
-        .into_iter()
-        .flatten()
-        .flatten()
-    {
+    for log in fs::read_dir(paths.log_dir()).into_iter().flatten().flatten() {
         let _ = fs::copy(log.path(), events_file.with_file_name(log.file_name()));
     }
     if arguments.keep {

@@ -55,11 +55,7 @@ impl TestRun {
     }
 
     fn in_directory(directory: PathBuf) -> Self {
-        Self {
-            start: Instant::now(),
-            directory,
-            counts: Mutex::default(),
-        }
+        Self { start: Instant::now(), directory, counts: Mutex::default() }
     }
 
     /// Returns the path of the output file of `stage` with the given extension.
@@ -95,10 +91,7 @@ impl TestRun {
         let log = self.stage_file(stage, "log");
         files::write(&log, format!("$ {}\n", format_command(command)))?;
         let append = |extension| {
-            File::options()
-                .create(true)
-                .append(true)
-                .open(self.stage_file(stage, extension))
+            File::options().create(true).append(true).open(self.stage_file(stage, extension))
         };
         let start = Instant::now();
         let mut child = clone_command(command)
@@ -182,19 +175,11 @@ impl TestRun {
         let counts = self.counts();
         for (stage, ..) in counts.stages.iter().filter(|(.., ok)| !ok) {
             let log = self.stage_file(stage, "log");
-            println!(
-                "\n== {stage}: {}\n{}",
-                log.display(),
-                tail_file(&log, LOG_TAIL_LINES)
-            );
+            println!("\n== {stage}: {}\n{}", log.display(), tail_file(&log, LOG_TAIL_LINES));
         }
         println!("\n== summary");
         for (stage, time, ok) in &counts.stages {
-            println!(
-                "{}  {:>6.1} s  {stage}",
-                status_label(*ok),
-                time.as_secs_f64()
-            );
+            println!("{}  {:>6.1} s  {stage}", status_label(*ok), time.as_secs_f64());
         }
         println!("{:>14.1} s  total\n", self.start.elapsed().as_secs_f64());
         print!("{}", counts.summary());
@@ -204,9 +189,7 @@ impl TestRun {
 
     fn finish_stage(&self, stage: &str, start: Instant, ok: bool) {
         self.print(&format!("{}  {stage}", status_label(ok)));
-        self.counts()
-            .stages
-            .push((stage.to_owned(), start.elapsed(), ok));
+        self.counts().stages.push((stage.to_owned(), start.elapsed(), ok));
     }
 
     fn print(&self, line: &str) {
@@ -222,10 +205,8 @@ impl TestRun {
 impl Counts {
     fn summary(&self) -> String {
         let failed = self.failed.iter().map(|name| format!("failed: {name}\n"));
-        let skipped = self
-            .skipped
-            .iter()
-            .map(|(reason, count)| format!("{count} skipped: {reason}\n"));
+        let skipped =
+            self.skipped.iter().map(|(reason, count)| format!("{count} skipped: {reason}\n"));
         format!(
             "{}{} passed, {} failed, {} skipped\n",
             String::from_iter(failed.chain(skipped)),
@@ -264,9 +245,7 @@ mod tests {
         let directory = tempfile::tempdir().expect("a directory");
         let run = TestRun::in_directory(directory.path().to_owned());
         let mut command = Command::new("sh");
-        command
-            .args(["-c", "sleep 3000 & echo $!; echo $WORD >&2; exit 3"])
-            .env("WORD", "one");
+        command.args(["-c", "sleep 3000 & echo $!; echo $WORD >&2; exit 3"]).env("WORD", "one");
         assert!(!run.execute("a stage", &command, "out").expect("a shell"));
         let read =
             |extension| fs::read_to_string(run.stage_file("a stage", extension)).expect("a file");

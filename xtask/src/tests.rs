@@ -39,11 +39,7 @@ pub(crate) fn check() -> Result<()> {
 }
 
 pub(crate) fn test(arguments: &Arguments) -> Result<()> {
-    let tier = if arguments.all || arguments.only.is_some() {
-        Tier::All
-    } else {
-        Tier::Test
-    };
+    let tier = if arguments.all || arguments.only.is_some() { Tier::All } else { Tier::Test };
     run(tier, arguments.only, arguments.retries)
 }
 
@@ -57,11 +53,7 @@ fn run(tier: Tier, only: Option<Suite>, retries: u8) -> Result<()> {
     tools.dedup();
     programs::require(
         &tools,
-        if tier == Tier::All {
-            "xtask/setup --all-tests"
-        } else {
-            "xtask/setup --tests"
-        },
+        if tier == Tier::All { "xtask/setup --all-tests" } else { "xtask/setup --tests" },
     )?;
     if steps.iter().any(|step| step.shape().is_some()) && programs::is_root() {
         cluster::check_prerequisites()?;
@@ -121,11 +113,7 @@ fn run(tier: Tier, only: Option<Suite>, retries: u8) -> Result<()> {
 fn set_idle_priority() -> Result<()> {
     let path = std::fs::read_link("/proc/thread-self")?;
     let thread = path.file_name().context("the thread has no ID")?;
-    processes::run(
-        Command::new("chrt")
-            .args(["--idle", "--pid", "0"])
-            .arg(thread),
-    )?;
+    processes::run(Command::new("chrt").args(["--idle", "--pid", "0"]).arg(thread))?;
     Ok(())
 }
 
@@ -160,9 +148,8 @@ impl Runner<'_> {
                 Action::TwoClusters => self.run_on_two_clusters(name)?,
                 Action::Vms(stage) => match cluster {
                     Ok(cluster) => {
-                        let stage = stage
-                            .clone()
-                            .env("GETVPN_PACKAGE", release::pack_member_for_tests()?);
+                        let stage =
+                            stage.clone().env("GETVPN_PACKAGE", release::pack_member_for_tests()?);
                         nextest.run(name, &cluster.configure_stage(stage))?;
                     }
                     Err(reason) => nextest.skip(stage, reason)?,
@@ -208,11 +195,7 @@ impl Runner<'_> {
             }
         };
         // The name also identifies the cluster's network namespaces.
-        let name = if shape == Shape::ForVms {
-            "vms"
-        } else {
-            flavor
-        };
+        let name = if shape == Shape::ForVms { "vms" } else { flavor };
         let cluster = TempCluster::new(&format!("getvpn-tests-{name}"))?;
         cluster.remove_after(run, || {
             let up = cluster.xtask(&[&["up", "--like", flavor], options].concat());

@@ -29,15 +29,7 @@ fn install(name: &str, version: &str) -> Result<PathBuf> {
         println!("building {name} {version}, which takes some minutes");
         let mut command = cargo();
         command
-            .args([
-                "install",
-                "--locked",
-                "--quiet",
-                name,
-                "--version",
-                version,
-                "--root",
-            ])
+            .args(["install", "--locked", "--quiet", name, "--version", version, "--root"])
             .arg(root);
         // The tool runs for only seconds, so favour build time over runtime speed.
         command.env("CARGO_PROFILE_RELEASE_OPT_LEVEL", "1");

@@ -63,13 +63,7 @@ fn test(
     let paths = ClusterPaths::from_environment()?;
     e2e_cluster::up::build(&paths, Default::default())?;
     let mut pack = workspace::xtask();
-    pack.args([
-        "release",
-        "--profile",
-        "dev",
-        "--arch",
-        Architecture::host()?.name(),
-    ]);
+    pack.args(["release", "--profile", "dev", "--arch", Architecture::host()?.name()]);
     if arguments.files.is_none() && !run.check_command("pack the new version", &pack)? {
         return Ok(());
     }
@@ -98,9 +92,9 @@ impl Release {
             if !(run.check_command(
                 &format!("create a cluster for {commit}"),
                 &temp_cluster.xtask(&["up"]),
-            )? && run.check_fn(&format!("install {commit}"), || {
-                self.install(temp_cluster.paths())
-            })) {
+            )? && run
+                .check_fn(&format!("install {commit}"), || self.install(temp_cluster.paths())))
+            {
                 return Ok(());
             }
             if record {
@@ -108,19 +102,13 @@ impl Release {
                     .env("GETVPN_RECORD", commit)
                     .env("GETVPN_RELEASE_SOURCES", self.source_dir())
                     .env("GETVPN_BIN_DIR", self.bin_dir());
-                nextest.run(
-                    &format!("record {commit}"),
-                    &temp_cluster.configure_stage(stage),
-                )?;
+                nextest.run(&format!("record {commit}"), &temp_cluster.configure_stage(stage))?;
             }
             let stage = Stage::new("binary_id(e2e::cluster) & test(/^upgrade::/)")
                 .env("GETVPN_UPGRADE_FILES", new_artifacts)
                 .env("GETVPN_UPGRADE_VERSION", artifact_version(new_artifacts)?)
                 .env("NEXTEST_SUCCESS_OUTPUT", "final");
-            nextest.run(
-                &format!("upgrade from {commit}"),
-                &temp_cluster.configure_stage(stage),
-            )
+            nextest.run(&format!("upgrade from {commit}"), &temp_cluster.configure_stage(stage))
         })
     }
 
@@ -129,36 +117,23 @@ impl Release {
     fn install(&self, paths: &ClusterPaths) -> Result<()> {
         let chart = self.source_dir().join("charts/getvpn");
         let chart_yaml = files::read_text(&chart.join("Chart.yaml"))?;
-        let tag = chart_yaml
-            .lines()
-            .find_map(|line| line.strip_prefix("appVersion: "));
+        let tag = chart_yaml.lines().find_map(|line| line.strip_prefix("appVersion: "));
         images::load_tools(paths)?;
         let tag = tag.context("the chart has no appVersion")?;
         images::load_prebuilt(paths, &self.bin_dir(), tag)?;
         // The first release has neither node agents nor `imagesOnNodes`.
         let has_agents = files::read_text(&chart.join("values.yaml"))?.contains("\nnodeAgent:");
-        cluster::install_chart(
-            paths,
-            &chart,
-            has_agents.then_some(e2e_cluster::CHART_VALUES),
-        )
+        cluster::install_chart(paths, &chart, has_agents.then_some(e2e_cluster::CHART_VALUES))
     }
 }
 
 /// Returns the version of the release artifacts in `directory`, taken from the CRD chart's file
 /// name.
 fn artifact_version(directory: &Path) -> Result<String> {
-    let names = fs::read_dir(directory)?
-        .flatten()
-        .map(|entry| entry.file_name());
+    let names = fs::read_dir(directory)?.flatten().map(|entry| entry.file_name());
     { names }
         .find_map(|name| {
-            Some(
-                name.to_str()?
-                    .strip_prefix("getvpn-crds-")?
-                    .strip_suffix(".tgz")?
-                    .to_owned(),
-            )
+            Some(name.to_str()?.strip_prefix("getvpn-crds-")?.strip_suffix(".tgz")?.to_owned())
         })
         .with_context(|| format!("{} has no charts", directory.display()))
 }

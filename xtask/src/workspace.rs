@@ -64,10 +64,7 @@ pub(crate) fn build_command(names: &[&str]) -> Command {
 pub(crate) fn version_variables() -> [(&'static str, String); 2] {
     [
         ("GETVPN_VERSION", revision::version().to_owned()),
-        (
-            "GETVPN_COMMIT",
-            revision::short_commit().unwrap_or_default(),
-        ),
+        ("GETVPN_COMMIT", revision::short_commit().unwrap_or_default()),
     ]
 }
 
@@ -163,10 +160,7 @@ pub(crate) fn build_static(
         // With debug assertions, `gikev2` retains IKE SA keys for packet dissectors. `RUSTFLAGS`
         // comes last on rustc's command line, so no profile or environment variable can enable that
         // in a production binary.
-        .env(
-            "RUSTFLAGS",
-            format!("{PRODUCTION_RUSTFLAGS} {}", flags.join(" ")).trim(),
-        )
+        .env("RUSTFLAGS", format!("{PRODUCTION_RUSTFLAGS} {}", flags.join(" ")).trim())
         .envs(version_variables())
         .envs(environment.iter().copied());
     programs::run_in_foreground(&mut command, "failed to build the binaries")?;

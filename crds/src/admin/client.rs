@@ -110,8 +110,7 @@ impl Client {
     /// # Errors
     /// [`ClientError::Refused`] with [`ErrorCode::InvalidPolicy`] if the policy fails validation.
     pub async fn put_group(&self, policy: &GroupPolicy) -> Result<GroupStatus, ClientError> {
-        self.send_request(Method::PUT, &path::group(&policy.name), policy)
-            .await
+        self.send_request(Method::PUT, &path::group(&policy.name), policy).await
     }
 
     /// Returns the status of a group.
@@ -119,8 +118,7 @@ impl Client {
     /// # Errors
     /// [`ClientError::Refused`] with [`ErrorCode::GroupNotFound`].
     pub async fn group(&self, name: &str) -> Result<GroupStatus, ClientError> {
-        self.send_request(Method::GET, &path::group(name), &())
-            .await
+        self.send_request(Method::GET, &path::group(name), &()).await
     }
 
     /// Returns the active policy of a group.
@@ -128,8 +126,7 @@ impl Client {
     /// # Errors
     /// [`ClientError::Refused`] with [`ErrorCode::GroupNotFound`].
     pub async fn policy(&self, name: &str) -> Result<GroupPolicy, ClientError> {
-        self.send_request(Method::GET, &path::policy(name), &())
-            .await
+        self.send_request(Method::GET, &path::policy(name), &()).await
     }
 
     /// Deletes a group and its keys from the key servers. Members keep working until their keys
@@ -138,8 +135,7 @@ impl Client {
     /// # Errors
     /// [`ClientError::Refused`] with [`ErrorCode::GroupNotFound`].
     pub async fn delete_group(&self, name: &str) -> Result<(), ClientError> {
-        self.send_request(Method::DELETE, &path::group(name), &())
-            .await
+        self.send_request(Method::DELETE, &path::group(name), &()).await
     }
 
     /// Lists the members of a group.
@@ -147,8 +143,7 @@ impl Client {
     /// # Errors
     /// [`ClientError::Refused`] with [`ErrorCode::GroupNotFound`].
     pub async fn members(&self, name: &str) -> Result<Vec<MemberRow>, ClientError> {
-        self.send_request(Method::GET, &path::members(name), &())
-            .await
+        self.send_request(Method::GET, &path::members(name), &()).await
     }
 
     /// Triggers a rekey, which switches the group to its next traffic key immediately.
@@ -160,8 +155,7 @@ impl Client {
         name: &str,
         request: &RekeyRequest,
     ) -> Result<RekeyAccepted, ClientError> {
-        self.send_request(Method::POST, &path::rekey(name), request)
-            .await
+        self.send_request(Method::POST, &path::rekey(name), request).await
     }
 
     /// Evicts (bans) a member from a group. The member cannot decrypt new traffic. It cannot
@@ -174,8 +168,7 @@ impl Client {
         name: &str,
         request: &EvictRequest,
     ) -> Result<RekeyAccepted, ClientError> {
-        self.send_request(Method::POST, &path::evict(name), request)
-            .await
+        self.send_request(Method::POST, &path::evict(name), request).await
     }
 
     /// Evicts (bans) a member and rekeys the group. The same rekey also withholds the new keys from
@@ -189,8 +182,7 @@ impl Client {
         name: &str,
         request: &EvictTogetherRequest,
     ) -> Result<RekeyAccepted, ClientError> {
-        self.send_request(Method::POST, &path::evict_together(name), request)
-            .await
+        self.send_request(Method::POST, &path::evict_together(name), request).await
     }
 
     /// Lists the identities that were evicted from a group and are banned from registering again.
@@ -199,8 +191,7 @@ impl Client {
     /// [`ClientError::Refused`] with [`ErrorCode::GroupNotFound`], or with
     /// [`ErrorCode::BadRequest`] if the key server predates this endpoint.
     pub async fn evicted(&self, name: &str) -> Result<Vec<EvictedIdentity>, ClientError> {
-        self.send_request(Method::GET, &path::evicted(name), &())
-            .await
+        self.send_request(Method::GET, &path::evicted(name), &()).await
     }
 
     /// Lets an evicted identity register again.
@@ -209,8 +200,7 @@ impl Client {
     /// [`ClientError::Refused`] with [`ErrorCode::MemberNotFound`] when no such identity was
     /// evicted.
     pub async fn admit(&self, name: &str, request: &AdmitRequest) -> Result<(), ClientError> {
-        self.send_request(Method::POST, &path::admit(name), request)
-            .await
+        self.send_request(Method::POST, &path::admit(name), request).await
     }
 
     /// Reports members that exited without deregistering. The key server removes them from the
@@ -223,8 +213,7 @@ impl Client {
         name: &str,
         request: &DepartedRequest,
     ) -> Result<(), ClientError> {
-        self.send_request(Method::POST, &path::departed(name), request)
-            .await
+        self.send_request(Method::POST, &path::departed(name), request).await
     }
 
     #[doc(hidden)]
@@ -242,8 +231,7 @@ impl Client {
         name: &str,
         request: &SigningKeyExportRequest,
     ) -> Result<SigningKeyExport, ClientError> {
-        self.send_request(Method::POST, &path::signing_key_export(name), request)
-            .await
+        self.send_request(Method::POST, &path::signing_key_export(name), request).await
     }
 
     /// Replaces the signing key with a newly generated key.
@@ -256,8 +244,7 @@ impl Client {
         name: &str,
         request: &SigningKeyRotationRequest,
     ) -> Result<SigningKeyStatus, ClientError> {
-        self.send_request(Method::POST, &path::signing_key_rotation(name), request)
-            .await
+        self.send_request(Method::POST, &path::signing_key_rotation(name), request).await
     }
 
     /// Imports a signing key.
@@ -270,8 +257,7 @@ impl Client {
         name: &str,
         request: &SigningKeyImportRequest,
     ) -> Result<SigningKeyStatus, ClientError> {
-        self.send_request(Method::POST, &path::signing_key_import(name), request)
-            .await
+        self.send_request(Method::POST, &path::signing_key_import(name), request).await
     }
 
     /// Recovers the Raft cluster after a majority of key servers have lost their data. The key
@@ -280,8 +266,7 @@ impl Client {
     /// # Errors
     /// [`ClientError::Refused`] with [`ErrorCode::BadRequest`] if a quorum may still exist.
     pub async fn recover(&self, request: &RecoverRequest) -> Result<(), ClientError> {
-        self.send_request(Method::POST, path::RECOVER, request)
-            .await
+        self.send_request(Method::POST, path::RECOVER, request).await
     }
 
     /// Works like [`Self::recover`], and also restores evictions.
@@ -293,8 +278,7 @@ impl Client {
         &self,
         request: &RecoverWithEvictions,
     ) -> Result<(), ClientError> {
-        self.send_request(Method::POST, path::RECOVER, request)
-            .await
+        self.send_request(Method::POST, path::RECOVER, request).await
     }
 
     /// Asks the primary to transfer leadership to another key server.
@@ -312,8 +296,7 @@ impl Client {
     /// [`ClientError::Refused`] with [`ErrorCode::PeerNotFound`], or with [`ErrorCode::NoQuorum`]
     /// if no other key server could take over.
     pub async fn remove_peer(&self, name: &str) -> Result<(), ClientError> {
-        self.send_request(Method::DELETE, &path::peer(name), &())
-            .await
+        self.send_request(Method::DELETE, &path::peer(name), &()).await
     }
 
     /// Sends a request to the first address that responds, following `NotPrimary` redirects.
@@ -327,20 +310,15 @@ impl Client {
         let bytes = if is_bodyless || path == path::STEP_DOWN {
             Bytes::new()
         } else {
-            Bytes::from(
-                serde_json::to_vec(body).map_err(|source| ClientError::Answer {
-                    address: "request".to_owned(),
-                    status: 0,
-                    source,
-                })?,
-            )
+            Bytes::from(serde_json::to_vec(body).map_err(|source| ClientError::Answer {
+                address: "request".to_owned(),
+                status: 0,
+                source,
+            })?)
         };
         let mut last_error = ClientError::NoAddress;
         for address in &self.addresses {
-            match self
-                .send_with_redirects(address, &method, path, bytes.clone())
-                .await
-            {
+            match self.send_with_redirects(address, &method, path, bytes.clone()).await {
                 // Try the next key server. This is safe because the request was not sent or had no
                 // effect.
                 Err(
@@ -371,14 +349,12 @@ impl Client {
         for _ in 0..MAX_REDIRECTS {
             let exchange =
                 self.send_without_redirects(&address, method.clone(), path, body.clone());
-            let result = tokio::time::timeout(self.timeout, exchange)
-                .await
-                .unwrap_or_else(|_| {
-                    Err(ClientError::TimedOut {
-                        address: address.clone(),
-                        seconds: self.timeout.as_secs(),
-                    })
-                });
+            let result = tokio::time::timeout(self.timeout, exchange).await.unwrap_or_else(|_| {
+                Err(ClientError::TimedOut {
+                    address: address.clone(),
+                    seconds: self.timeout.as_secs(),
+                })
+            });
             match result {
                 Err(ClientError::Refused { status, body }) => match (&body.code, &body.primary) {
                     (ErrorCode::NotPrimary, Some(primary)) if *primary != address => {
@@ -407,9 +383,7 @@ impl Client {
         path: &str,
         body: Bytes,
     ) -> Result<A, ClientError> {
-        let malformed = || ClientError::Address {
-            address: address.to_owned(),
-        };
+        let malformed = || ClientError::Address { address: address.to_owned() };
         let (host, _) = address.rsplit_once(':').ok_or_else(malformed)?;
         let host = host.trim_start_matches('[').trim_end_matches(']');
         let name = match &self.server_name {
@@ -422,17 +396,11 @@ impl Client {
         };
         let tcp = with_io_timeout(self.connect_timeout, TcpStream::connect(address))
             .await
-            .map_err(|source| ClientError::Connect {
-                address: address.to_owned(),
-                source,
-            })?;
+            .map_err(|source| ClientError::Connect { address: address.to_owned(), source })?;
         let handshake = TlsConnector::from(self.tls.clone()).connect(name, tcp);
         let tls = with_io_timeout(self.connect_timeout, handshake)
             .await
-            .map_err(|source| ClientError::Tls {
-                address: address.to_owned(),
-                source,
-            })?;
+            .map_err(|source| ClientError::Tls { address: address.to_owned(), source })?;
         let (mut sender, connection) = hyper::client::conn::http1::handshake(TokioIo::new(tls))
             .await
             .map_err(|error| http(error.into()))?;
@@ -445,10 +413,8 @@ impl Client {
             .body(Full::new(body))
             .map_err(|error| http(error.into()))?;
         let round_trip = async {
-            let response = sender
-                .send_request(request)
-                .await
-                .map_err(|error| http(error.into()))?;
+            let response =
+                sender.send_request(request).await.map_err(|error| http(error.into()))?;
             let status = response.status();
             let body = Limited::new(response.into_body(), MAX_RESPONSE_BYTES)
                 .collect()
@@ -497,18 +463,11 @@ fn parse_response<A: DeserializeOwned>(
         source,
     };
     if status.is_success() {
-        let body = if body.is_empty() {
-            b"null".as_slice()
-        } else {
-            body
-        };
+        let body = if body.is_empty() { b"null".as_slice() } else { body };
         return serde_json::from_slice(body).map_err(parse_error);
     }
     let body = serde_json::from_slice(body).map_err(parse_error)?;
-    Err(ClientError::Refused {
-        status: status.as_u16(),
-        body,
-    })
+    Err(ClientError::Refused { status: status.as_u16(), body })
 }
 
 #[cfg(test)]

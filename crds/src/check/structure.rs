@@ -39,10 +39,7 @@ struct StructureValidator(Vec<Violation>);
 
 impl StructureValidator {
     fn add_violation(&mut self, field: &str, message: impl Into<String>) {
-        self.0.push(Violation {
-            field: field.to_owned(),
-            message: message.into(),
-        });
+        self.0.push(Violation { field: field.to_owned(), message: message.into() });
     }
 
     fn check_metadata(&mut self, metadata: Option<&Value>) {
@@ -57,10 +54,7 @@ impl StructureValidator {
         for (key, value) in metadata {
             let field = format!("metadata.{key}");
             if !METADATA_FIELDS.contains(&key.as_str()) {
-                self.add_violation(
-                    &field,
-                    unknown_field_message(METADATA_FIELDS.into_iter(), key),
-                );
+                self.add_violation(&field, unknown_field_message(METADATA_FIELDS.into_iter(), key));
             } else if matches!(key.as_str(), "annotations" | "labels") {
                 self.check_string_map(&field, value);
             } else if matches!(key.as_str(), "name" | "namespace") && !value.is_string() {
@@ -74,20 +68,14 @@ impl StructureValidator {
 
     fn check_string_map(&mut self, field: &str, value: &Value) {
         let Some(map) = value.as_object() else {
-            self.add_violation(
-                field,
-                format!("must be an object, not {}", describe_type(value)),
-            );
+            self.add_violation(field, format!("must be an object, not {}", describe_type(value)));
             return;
         };
         for (key, value) in map {
             if !value.is_string() {
                 self.add_violation(
                     &format!("{field}[{key}]"),
-                    format!(
-                        "must be a string, not {}; put it in quotes",
-                        describe_type(value)
-                    ),
+                    format!("must be a string, not {}; put it in quotes", describe_type(value)),
                 );
             }
         }
@@ -113,26 +101,16 @@ impl StructureValidator {
             && expected_type == Some(json_type(value))
             && !allowed.contains(value)
         {
-            let allowed = allowed
-                .iter()
-                .map(quote_if_string)
-                .collect::<Vec<_>>()
-                .join(", ");
-            let message = format!(
-                "{} is not supported; must be one of {allowed}",
-                quote_if_string(value)
-            );
+            let allowed = allowed.iter().map(quote_if_string).collect::<Vec<_>>().join(", ");
+            let message =
+                format!("{} is not supported; must be one of {allowed}", quote_if_string(value));
             self.add_violation(field, message);
         }
     }
 
     fn check_object(&mut self, schema: &Value, object: &Map<String, Value>, field: &str) {
         let join = |key: &str| {
-            if field.is_empty() {
-                key.to_owned()
-            } else {
-                format!("{field}.{key}")
-            }
+            if field.is_empty() { key.to_owned() } else { format!("{field}.{key}") }
         };
         for missing in
             json_array_strings(&schema["required"]).filter(|key| !object.contains_key(*key))
@@ -154,10 +132,7 @@ impl StructureValidator {
             } else if let Some(schema) = additional {
                 self.check_value(schema, value, &format!("{field}[{key}]"));
             } else if !allows_unknown {
-                let known = properties
-                    .into_iter()
-                    .flat_map(Map::keys)
-                    .map(String::as_str);
+                let known = properties.into_iter().flat_map(Map::keys).map(String::as_str);
                 self.add_violation(&join(key), unknown_field_message(known, key));
             }
         }
@@ -205,10 +180,7 @@ impl StructureValidator {
         if let Some(maximum) = schema.get("maxLength").and_then(Value::as_u64)
             && length > maximum
         {
-            self.add_violation(
-                field,
-                format!("must be no more than {maximum} characters long"),
-            );
+            self.add_violation(field, format!("must be no more than {maximum} characters long"));
         }
     }
 

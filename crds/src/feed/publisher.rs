@@ -49,12 +49,9 @@ impl Publisher {
     /// published yet.
     pub fn subscribe(&mut self, id: u64) -> Option<EncodedMessage> {
         let next = self.sequence.max(1);
-        self.subscribers
-            .insert(id, AckProgress { next, applied: 0 });
+        self.subscribers.insert(id, AckProgress { next, applied: 0 });
         let snapshot = self.items.as_ref()?;
-        let line = self
-            .snapshot
-            .get_or_insert_with(|| encode(&Snapshot { snapshot }));
+        let line = self.snapshot.get_or_insert_with(|| encode(&Snapshot { snapshot }));
         Some(line.clone())
     }
 

@@ -197,19 +197,13 @@ impl PortMapping {
     pub fn endpoints_for(&self, local: bool, node: &str, zone: Option<&str>) -> Vec<&Endpoint> {
         let all = || self.endpoints.iter();
         if local {
-            return all()
-                .filter(|it| it.node.as_deref() == Some(node))
-                .collect();
+            return all().filter(|it| it.node.as_deref() == Some(node)).collect();
         }
         let hinted = |names: fn(&TopologyHints) -> &[String], target: &str| {
             let mut selected = Vec::new();
             for endpoint in all().filter(|it| it.state == EndpointState::Ready) {
                 let names = endpoint.hints.as_deref().map(names);
-                if names
-                    .filter(|it| !it.is_empty())?
-                    .iter()
-                    .any(|it| it == target)
-                {
+                if names.filter(|it| !it.is_empty())?.iter().any(|it| it == target) {
                     selected.push(endpoint);
                 }
             }
@@ -250,10 +244,7 @@ impl Update {
         Self::diff_with_ports(
             old,
             new,
-            new.ports
-                .iter()
-                .map(|(key, port)| (key.as_str(), Cow::Borrowed(port)))
-                .collect(),
+            new.ports.iter().map(|(key, port)| (key.as_str(), Cow::Borrowed(port))).collect(),
         )
     }
 
@@ -269,11 +260,7 @@ impl Update {
                 add.ports.insert(key.clone(), after.difference(before));
             }
         }
-        add.ports.extend(
-            ports
-                .into_iter()
-                .map(|(key, port)| (key.to_owned(), port.into_owned())),
-        );
+        add.ports.extend(ports.into_iter().map(|(key, port)| (key.to_owned(), port.into_owned())));
         for items in [&mut remove, &mut add] {
             items.ports.retain(|_, port| !port.is_empty());
         }
@@ -314,29 +301,14 @@ impl FeedState {
         }
         apply_map_diff(&mut self.steps, &remove.steps, &add.steps);
         apply_map_diff(&mut self.held_back, &remove.held_back, &add.held_back);
-        apply_map_diff(
-            &mut self.must_encrypt,
-            &remove.must_encrypt,
-            &add.must_encrypt,
-        );
-        apply_set_diff(
-            &mut self.former_members,
-            &remove.former_members,
-            &add.former_members,
-        );
+        apply_map_diff(&mut self.must_encrypt, &remove.must_encrypt, &add.must_encrypt);
+        apply_set_diff(&mut self.former_members, &remove.former_members, &add.former_members);
         apply_set_diff(&mut self.reassigned, &remove.reassigned, &add.reassigned);
         apply_set_diff(&mut self.nodes, &remove.nodes, &add.nodes);
         apply_set_diff(&mut self.passed, &remove.passed, &add.passed);
-        apply_set_diff(
-            &mut self.service_networks,
-            &remove.service_networks,
-            &add.service_networks,
-        );
+        apply_set_diff(&mut self.service_networks, &remove.service_networks, &add.service_networks);
         let unchanged = PortMapping::default();
-        let only_added = add
-            .ports
-            .keys()
-            .filter(|key| !remove.ports.contains_key(*key));
+        let only_added = add.ports.keys().filter(|key| !remove.ports.contains_key(*key));
         for key in remove.ports.keys().chain(only_added) {
             let [remove, add] = [remove, add].map(|it| it.ports.get(key).unwrap_or(&unchanged));
             let port = self.ports.entry(key.clone()).or_default();
@@ -402,29 +374,21 @@ impl From<&Services> for FeedState {
             for port in &service.ports {
                 let addresses = service.addresses.iter().map(|it| (Some(*it), port.port));
                 let node_port = port.node_port.map(|number| (None, number));
-                let frontends = addresses
-                    .chain(node_port)
-                    .map(|(address, number)| Frontend {
-                        affinity: service.affinity_seconds.is_some(),
-                        ..Frontend::new(port.protocol, address, number)
-                    });
+                let frontends = addresses.chain(node_port).map(|(address, number)| Frontend {
+                    affinity: service.affinity_seconds.is_some(),
+                    ..Frontend::new(port.protocol, address, number)
+                });
                 let endpoints = port.endpoints.iter().map(|endpoint| Endpoint {
                     state: endpoint.state,
                     ..SocketAddr::new(endpoint.address, endpoint.port).into()
                 });
                 let key = format!("{}/{:?}/{}", service.name, port.protocol, port.port);
-                let port = PortMapping {
-                    frontends: frontends.collect(),
-                    endpoints: endpoints.collect(),
-                };
+                let port =
+                    PortMapping { frontends: frontends.collect(), endpoints: endpoints.collect() };
                 ports.insert(key, port);
             }
         }
-        Self {
-            nodes: services.node_addresses.iter().copied().collect(),
-            ports,
-            ..Self::default()
-        }
+        Self { nodes: services.node_addresses.iter().copied().collect(), ports, ..Self::default() }
     }
 }
 

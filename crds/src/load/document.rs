@@ -42,10 +42,9 @@ impl SourceLines {
     /// Returns the line of the field at `path`, or of its nearest ancestor that exists.
     fn line_of_field(&self, path: &str) -> u64 {
         let child = match path.strip_prefix('[').and_then(|rest| rest.split_once(']')) {
-            Some((index, rest)) => index
-                .parse()
-                .ok()
-                .and_then(|index: usize| Some((self.items.get(index)?, rest))),
+            Some((index, rest)) => {
+                index.parse().ok().and_then(|index: usize| Some((self.items.get(index)?, rest)))
+            }
             None => {
                 // A key can contain dots, as in `app.kubernetes.io/name`, so the first separator
                 // does not always end the key. Try splitting the path at each separator.
@@ -68,10 +67,7 @@ pub(super) fn parse_documents(file: &str, text: &str) -> Result<Vec<Document>, L
     let source: Vec<&str> = text.lines().collect();
     // Reject a file with too many documents before parsing it, because parsing such a file is slow.
     if let Some(line) = document_start_lines(&source).nth(MAX_DOCUMENTS) {
-        let problem = Problem::TooLong {
-            most: MAX_DOCUMENTS,
-            what: "documents",
-        };
+        let problem = Problem::TooLong { most: MAX_DOCUMENTS, what: "documents" };
         let line = u64::try_from(line + 1).ok();
         return Err(LoadErrors(vec![LoadError::for_file(file, line, problem)]));
     }
@@ -97,12 +93,8 @@ pub(super) fn parse_documents(file: &str, text: &str) -> Result<Vec<Document>, L
         .enumerate()
         .flat_map(|(index, node)| {
             let (value, lines) = convert_yaml_to_json(node, text);
-            let document = Document {
-                number: index + 1,
-                item: String::new(),
-                value,
-                lines: Rc::new(lines),
-            };
+            let document =
+                Document { number: index + 1, item: String::new(), value, lines: Rc::new(lines) };
             document.expand_list_items()
         })
         .collect())
@@ -112,8 +104,7 @@ pub(super) fn parse_documents(file: &str, text: &str) -> Result<Vec<Document>, L
 /// needs no marker.
 #[must_use]
 pub fn begins_document(line: &str) -> bool {
-    line.strip_prefix("---")
-        .is_some_and(|rest| rest.is_empty() || rest.starts_with([' ', '\t']))
+    line.strip_prefix("---").is_some_and(|rest| rest.is_empty() || rest.starts_with([' ', '\t']))
 }
 
 /// Returns the indices of the lines on which documents start.
@@ -129,18 +120,11 @@ fn document_start_lines(source: &[&str]) -> impl Iterator<Item = usize> {
 fn classify_parse_error(error: &Error, source: &str) -> Problem {
     let error = error.without_snippet();
     let (limit, unit) = match error {
-        Error::Budget {
-            breach: BudgetBreach::Documents { .. },
-            ..
-        } => (MAX_DOCUMENTS, "documents"),
-        Error::Budget {
-            breach: BudgetBreach::Nodes { .. },
-            ..
-        } => (MAX_YAML_NODES, "values"),
-        Error::Budget {
-            breach: BudgetBreach::Depth { .. },
-            ..
-        } => {
+        Error::Budget { breach: BudgetBreach::Documents { .. }, .. } => {
+            (MAX_DOCUMENTS, "documents")
+        }
+        Error::Budget { breach: BudgetBreach::Nodes { .. }, .. } => (MAX_YAML_NODES, "values"),
+        Error::Budget { breach: BudgetBreach::Depth { .. }, .. } => {
             return Problem::Malformed("values are nested more than 64 levels deep".to_owned());
         }
         other => {
@@ -153,10 +137,7 @@ fn classify_parse_error(error: &Error, source: &str) -> Problem {
             return Problem::Malformed(cause);
         }
     };
-    Problem::TooLong {
-        most: limit,
-        what: unit,
-    }
+    Problem::TooLong { most: limit, what: unit }
 }
 
 impl Document {
@@ -186,12 +167,8 @@ impl Document {
             ("", path) | (path, "") => path.to_owned(),
             (item, field) => format!("{item}.{field}"),
         };
-        let text = |pointer| {
-            self.value
-                .pointer(pointer)
-                .and_then(Value::as_str)
-                .map(to_single_line)
-        };
+        let text =
+            |pointer| self.value.pointer(pointer).and_then(Value::as_str).map(to_single_line);
         let object = text("/kind").map(|kind| match text("/metadata/name") {
             Some(name) => format!("{kind} {name}"),
             None => kind,
@@ -215,10 +192,7 @@ enum YamlNode {
 }
 
 fn convert_yaml_to_json(node: Spanned<YamlNode>, source: &str) -> (Value, SourceLines) {
-    let mut lines = SourceLines {
-        line: node.referenced.line(),
-        ..SourceLines::default()
-    };
+    let mut lines = SourceLines { line: node.referenced.line(), ..SourceLines::default() };
     let value = match node.value {
         YamlNode::Scalar(value) => match value.as_f64().filter(|_| value.is_f64()) {
             // Convert whole-number floats such as `3600.0` and `3.6e3` to integers, as kubectl
@@ -230,10 +204,8 @@ fn convert_yaml_to_json(node: Spanned<YamlNode>, source: &str) -> (Value, Source
         },
         YamlNode::List(items) => {
             let values;
-            (values, lines.items) = items
-                .into_iter()
-                .map(|item| convert_yaml_to_json(item, source))
-                .unzip();
+            (values, lines.items) =
+                items.into_iter().map(|item| convert_yaml_to_json(item, source)).unzip();
             Value::Array(values)
         }
         YamlNode::Object(entries) => {

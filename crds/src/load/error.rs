@@ -49,10 +49,7 @@ pub enum Problem {
         what: &'static str,
     },
     /// The file contains no document.
-    #[error(
-        "file contains no document; must contain at least one {}",
-        format_supported_kinds()
-    )]
+    #[error("file contains no document; must contain at least one {}", format_supported_kinds())]
     Empty,
     /// The document is a list or a bare value.
     #[error("a manifest must be an object with `apiVersion`, `kind`, `metadata` and `spec`")]
@@ -64,10 +61,7 @@ pub enum Problem {
         found: String,
     },
     /// The `kind` is not a getvpn resource.
-    #[error(
-        "'{found}' is not supported; must be one of {}",
-        format_supported_kinds()
-    )]
+    #[error("'{found}' is not supported; must be one of {}", format_supported_kinds())]
     UnknownKind {
         /// The document's `kind`.
         found: String,

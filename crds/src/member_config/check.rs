@@ -28,10 +28,7 @@ pub struct InvalidField {
 impl InvalidField {
     /// Creates a validation error for `field`.
     pub fn new(field: impl fmt::Display, problem: impl fmt::Display) -> Self {
-        Self {
-            field: field.to_string(),
-            problem: problem.to_string(),
-        }
+        Self { field: field.to_string(), problem: problem.to_string() }
     }
 }
 
@@ -69,10 +66,7 @@ impl MemberConfig {
         if self.mtu_bytes != 0 && !(1280..=9000).contains(&self.mtu_bytes) {
             return Err(InvalidField::new(
                 "mtuBytes",
-                format!(
-                    "must be 0 (auto-detect) or 1280 to 9000, not {}",
-                    self.mtu_bytes
-                ),
+                format!("must be 0 (auto-detect) or 1280 to 9000, not {}", self.mtu_bytes),
             ));
         }
         if !VALID_QUEUE_COUNTS.contains(&self.packet_queues) {
@@ -91,18 +85,12 @@ impl MemberConfig {
         }
         self.network.check()?;
         if self.groups.is_empty() {
-            return Err(InvalidField::new(
-                "groups",
-                "must list at least one group to join",
-            ));
+            return Err(InvalidField::new("groups", "must list at least one group to join"));
         }
         if self.groups.len() > MAX_GROUPS {
             return Err(InvalidField::new(
                 "groups",
-                format!(
-                    "must list at most {MAX_GROUPS} groups, not {}",
-                    self.groups.len()
-                ),
+                format!("must list at most {MAX_GROUPS} groups, not {}", self.groups.len()),
             ));
         }
         let bypass = self.groups.iter().flat_map(|group| &group.bypass);
@@ -110,10 +98,7 @@ impl MemberConfig {
             .map_err(|problem| InvalidField::new("allowClear and groups[].bypass", problem))?;
         for (index, group) in self.groups.iter().enumerate() {
             group.check(&format!("groups[{index}]"))?;
-            if self.groups[..index]
-                .iter()
-                .any(|other| other.group_id == group.group_id)
-            {
+            if self.groups[..index].iter().any(|other| other.group_id == group.group_id) {
                 return Err(InvalidField::new(
                     format!("groups[{index}].groupID"),
                     format!("group {} is listed twice", group.group_id),
@@ -225,9 +210,7 @@ impl GroupConfig {
         for (index, name) in self.key_server_names.iter().enumerate() {
             let (host, port) = name.rsplit_once(':').unwrap_or_default();
             let is_host_name = (1..=254).contains(&host.len())
-                && host
-                    .bytes()
-                    .all(|it| it.is_ascii_alphanumeric() || b"-._".contains(&it));
+                && host.bytes().all(|it| it.is_ascii_alphanumeric() || b"-._".contains(&it));
             if !is_host_name || port.parse::<std::num::NonZeroU16>().is_err() {
                 return Err(InvalidField::new(
                     format!("{field}.keyServerNames[{index}]"),
@@ -293,10 +276,7 @@ impl GroupConfig {
             }
         }
         let authentication = &self.authentication;
-        match (
-            &authentication.pre_shared_key_file,
-            &authentication.certificate,
-        ) {
+        match (&authentication.pre_shared_key_file, &authentication.certificate) {
             (Some(_), None) | (None, Some(_)) => Ok(()),
             (Some(_), Some(_)) => Err(InvalidField::new(
                 format!("{field}.authentication"),
@@ -312,8 +292,7 @@ impl GroupConfig {
 
 fn check_flows(field: &str, flows: &[FlowEntry]) -> Result<(), InvalidField> {
     flows.iter().enumerate().try_for_each(|(index, flow)| {
-        flow.check()
-            .map_err(|problem| InvalidField::new(format!("{field}[{index}]"), problem))
+        flow.check().map_err(|problem| InvalidField::new(format!("{field}[{index}]"), problem))
     })
 }
 
@@ -322,9 +301,8 @@ fn check_flows(field: &str, flows: &[FlowEntry]) -> Result<(), InvalidField> {
 /// # Errors
 /// If the name is empty, too long or contains invalid characters.
 pub fn check_name(field: &str, name: &str, max_len: usize) -> Result<(), InvalidField> {
-    let has_valid_chars = name
-        .bytes()
-        .all(|byte| byte.is_ascii_alphanumeric() || byte == b'-' || byte == b'_');
+    let has_valid_chars =
+        name.bytes().all(|byte| byte.is_ascii_alphanumeric() || byte == b'-' || byte == b'_');
     if has_valid_chars && (1..=max_len).contains(&name.len()) {
         Ok(())
     } else {
@@ -340,9 +318,8 @@ pub fn check_name(field: &str, name: &str, max_len: usize) -> Result<(), Invalid
 /// # Errors
 /// If the name is malformed or is `lo`.
 pub fn check_interface(field: &str, name: &str) -> Result<(), InvalidField> {
-    let has_valid_chars = name
-        .bytes()
-        .all(|byte| byte.is_ascii_alphanumeric() || b"-_.@".contains(&byte));
+    let has_valid_chars =
+        name.bytes().all(|byte| byte.is_ascii_alphanumeric() || b"-_.@".contains(&byte));
     if has_valid_chars && (1..=15).contains(&name.len()) && name != "lo" {
         Ok(())
     } else {
@@ -357,9 +334,6 @@ fn check_identity(field: &str, identity: &IdentityConfig) -> Result<(), InvalidF
     if (1..=255).contains(&identity.value.len()) {
         Ok(())
     } else {
-        Err(InvalidField::new(
-            format!("{field}.value"),
-            "must be 1 to 255 bytes long",
-        ))
+        Err(InvalidField::new(format!("{field}.value"), "must be 1 to 255 bytes long"))
     }
 }

@@ -116,9 +116,7 @@ impl Protocol {
 
     /// Returns the name of an IP protocol number, if it has one.
     pub fn name_of(number: u8) -> Option<&'static str> {
-        Self::NAMES
-            .into_iter()
-            .find_map(|(name, it)| (it == number).then_some(name))
+        Self::NAMES.into_iter().find_map(|(name, it)| (it == number).then_some(name))
     }
 
     /// Parses a case-insensitive protocol name or a protocol number.
@@ -187,10 +185,7 @@ impl FlowEntry {
     pub fn check_total_size<'a>(flows: impl IntoIterator<Item = &'a Self>) -> Result<(), String> {
         const MAX_PORT_COMBINATIONS: usize = 65_536;
         let sizes = flows.into_iter().map(|flow| {
-            flow.source_ports
-                .len()
-                .max(1)
-                .saturating_mul(flow.destination_ports.len().max(1))
+            flow.source_ports.len().max(1).saturating_mul(flow.destination_ports.len().max(1))
         });
         match sizes.fold(0, usize::saturating_add) {
             ..=MAX_PORT_COMBINATIONS => Ok(()),

@@ -54,8 +54,7 @@ impl NetworkPolicies {
             let reused = std::mem::take(&mut rule.owners)
                 .into_iter()
                 .filter(|(address, selected)| !has_owner(*address, selected));
-            rule.except
-                .extend(reused.map(|(address, _)| IpNet::from(address)));
+            rule.except.extend(reused.map(|(address, _)| IpNet::from(address)));
         }
         self
     }

@@ -85,22 +85,14 @@ impl GroupPolicy {
                 true,
                 "there is no time-based anti-replay, and no pre-staged key to bridge an outage of all key servers",
             ),
-            (
-                gdoi.signature_hash == GdoiSignatureHash::Sha1,
-                "rekeys are signed with SHA-1",
-            ),
+            (gdoi.signature_hash == GdoiSignatureHash::Sha1, "rekeys are signed with SHA-1"),
             (
                 !gdoi.acknowledgements,
                 "key servers do not learn whether a rekey has reached a GDOI member",
             ),
-            (
-                cbc,
-                "packets encrypted with AES-CBC carry no Sender-ID, so replays are not detected",
-            ),
+            (cbc, "packets encrypted with AES-CBC carry no Sender-ID, so replays are not detected"),
         ];
         let losses = losses.into_iter();
-        losses
-            .filter_map(|(applies, loss)| applies.then_some(loss))
-            .collect()
+        losses.filter_map(|(applies, loss)| applies.then_some(loss)).collect()
     }
 }

@@ -68,10 +68,7 @@ mod human_readable_only {
 
 impl Default for RegistrationPolicy {
     fn default() -> Self {
-        let proposal = |key_exchange| IkeProposal {
-            key_exchange,
-            ..IkeProposal::default()
-        };
+        let proposal = |key_exchange| IkeProposal { key_exchange, ..IkeProposal::default() };
         Self {
             without_quorum: WithoutQuorum::default(),
             proposals: vec![

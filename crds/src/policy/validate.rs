@@ -110,21 +110,13 @@ impl GroupPolicy {
         self.validate_rekey(&mut errors);
         security_association::validate_security_associations(self, &mut errors);
         gdoi::validate(self, &mut errors);
-        if errors.0.is_empty() {
-            Ok(())
-        } else {
-            Err(errors.0)
-        }
+        if errors.0.is_empty() { Ok(()) } else { Err(errors.0) }
     }
 
     /// Returns the longest TEK lifetime in milliseconds, or 0 if there are no security
     /// associations.
     pub fn max_lifetime_ms(&self) -> u64 {
-        self.security_associations
-            .iter()
-            .map(|sa| sa.lifetime_ms)
-            .max()
-            .unwrap_or(0)
+        self.security_associations.iter().map(|sa| sa.lifetime_ms).max().unwrap_or(0)
     }
 
     #[doc(hidden)]
@@ -153,12 +145,7 @@ impl GroupPolicy {
         }
         errors.check_range("prestagedKeys", self.prestaged_keys, 0, 3);
         errors.check_range("activationDelayMs", self.activation_delay_ms, 100, 600_000);
-        errors.check_range(
-            "deactivationDelayMs",
-            self.deactivation_delay_ms,
-            100,
-            600_000,
-        );
+        errors.check_range("deactivationDelayMs", self.deactivation_delay_ms, 100, 600_000);
         if self.deactivation_delay_ms < self.activation_delay_ms {
             errors.add_error(
                 "deactivationDelayMs",
@@ -195,19 +182,9 @@ impl GroupPolicy {
 
     fn validate_rekey(&self, errors: &mut PolicyErrors) {
         let rekey = &self.rekey;
-        errors.check_range(
-            "rekey.kekLifetimeSeconds",
-            rekey.kek_lifetime_seconds,
-            10,
-            31_536_000,
-        );
+        errors.check_range("rekey.kekLifetimeSeconds", rekey.kek_lifetime_seconds, 10, 31_536_000);
         errors.check_range("rekey.retransmitAttempts", rekey.retransmit_attempts, 0, 10);
-        errors.check_range(
-            "rekey.retransmitPeriodMs",
-            rekey.retransmit_period_ms,
-            50,
-            60_000,
-        );
+        errors.check_range("rekey.retransmitPeriodMs", rekey.retransmit_period_ms, 50, 60_000);
         errors.check_range("rekey.batchSize", rekey.batch_size, 1, 1_000);
         errors.check_range(
             "rekey.acknowledgementTimeoutMs",
@@ -238,12 +215,8 @@ impl GroupPolicy {
                 "lower it",
             );
         }
-        if let RekeyTransport::Multicast {
-            address,
-            port,
-            hop_limit,
-            interface: _,
-        } = &rekey.transport
+        if let RekeyTransport::Multicast { address, port, hop_limit, interface: _ } =
+            &rekey.transport
         {
             let routable = match address {
                 IpAddr::V4(v4) => v4.is_multicast() && v4.octets()[..3] != [224, 0, 0],
@@ -268,7 +241,5 @@ pub(super) fn is_dns_label(text: &str, max_len: usize) -> bool {
     text.len() <= max_len
         && text.starts_with(|c: char| c.is_ascii_lowercase())
         && !text.ends_with('-')
-        && text
-            .bytes()
-            .all(|b| b.is_ascii_lowercase() || b.is_ascii_digit() || b == b'-')
+        && text.bytes().all(|b| b.is_ascii_lowercase() || b.is_ascii_digit() || b == b'-')
 }

@@ -41,10 +41,8 @@ pub(crate) const IMMUTABLE_RULE: (&str, &str) = ("self == oldSelf", "is immutabl
 
 /// CEL rule that forbids duplicates in an ordered list. An ordered list cannot use
 /// `x-kubernetes-list-type: set`.
-pub(crate) const NO_DUPLICATES_RULE: (&str, &str) = (
-    "self.all(item, self.exists_one(other, other == item))",
-    "must not contain duplicates",
-);
+pub(crate) const NO_DUPLICATES_RULE: (&str, &str) =
+    ("self.all(item, self.exists_one(other, other == item))", "must not contain duplicates");
 
 /// A reference to a GetVpnGroup.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, KubeSchema)]
@@ -207,31 +205,25 @@ pub(crate) fn require_field_iff(field: &str, discriminator: &str, value: &str) -
     let message = format!(
         "`{field}` must be set when `{discriminator}` is '{value}' and may not be set otherwise"
     );
-    Rule::new(format!(
-        "(self.{discriminator} == '{value}') == has(self.{field})"
-    ))
-    .message(message.as_str())
-    .field_path(format!(".{field}"))
+    Rule::new(format!("(self.{discriminator} == '{value}') == has(self.{field})"))
+        .message(message.as_str())
+        .field_path(format!(".{field}"))
 }
 
 /// Builds a CEL rule that allows `field` only if `self.<discriminator> == value`.
 pub(crate) fn allow_field_only_if(field: &str, discriminator: &str, value: &str) -> Rule {
     let message = format!("`{field}` may be set only when `{discriminator}` is '{value}'");
-    Rule::new(format!(
-        "self.{discriminator} == '{value}' || !has(self.{field})"
-    ))
-    .message(message.as_str())
-    .field_path(format!(".{field}"))
+    Rule::new(format!("self.{discriminator} == '{value}' || !has(self.{field})"))
+        .message(message.as_str())
+        .field_path(format!(".{field}"))
 }
 
 /// Builds a CEL rule that allows `field` only if the protocol is TCP or UDP. Used for port lists.
 pub(crate) fn allow_field_only_for_tcp_or_udp(field: &str) -> Rule {
     let message = format!("`{field}` may be set only when `protocol` is 'TCP' or 'UDP'");
-    Rule::new(format!(
-        "!has(self.{field}) || self.protocol in ['TCP', 'UDP']"
-    ))
-    .message(message.as_str())
-    .field_path(format!(".{field}"))
+    Rule::new(format!("!has(self.{field}) || self.protocol in ['TCP', 'UDP']"))
+        .message(message.as_str())
+        .field_path(format!(".{field}"))
 }
 
 /// CEL rule that restricts interface names to safe characters. Members insert these names into

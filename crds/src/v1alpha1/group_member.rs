@@ -224,13 +224,7 @@ fn default_interfaces() -> Vec<String> {
     vec!["eth0".to_owned()]
 }
 
-default_is_empty_object!(
-    PodSelector,
-    FailClosed,
-    Sidecar,
-    GroupMemberStatus,
-    PodsStatus
-);
+default_is_empty_object!(PodSelector, FailClosed, Sidecar, GroupMemberStatus, PodsStatus);
 
 /// A label selector for pods.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, KubeSchema)]
@@ -259,10 +253,7 @@ impl PodSelector {
     pub fn matches(&self, labels: &StringMap) -> bool {
         let mut required = self.match_labels.iter();
         required.all(|(key, value)| labels.get(key) == Some(value))
-            && self
-                .match_expressions
-                .iter()
-                .all(|expression| expression.matches(labels))
+            && self.match_expressions.iter().all(|expression| expression.matches(labels))
     }
 }
 
@@ -398,12 +389,8 @@ impl Preset {
     }
 
     /// All presets that are on by default.
-    pub const ALL: [Self; 4] = [
-        Self::KubeletProbes,
-        Self::ClusterDns,
-        Self::KubernetesApi,
-        Self::RegistrationTransit,
-    ];
+    pub const ALL: [Self; 4] =
+        [Self::KubeletProbes, Self::ClusterDns, Self::KubernetesApi, Self::RegistrationTransit];
 }
 
 /// Settings of the sidecar container.

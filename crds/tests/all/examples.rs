@@ -10,11 +10,7 @@ fn list_yaml_files(directory: &Path) -> Vec<PathBuf> {
     let paths = entries.map(|entry| entry.expect("an entry").path());
     let expand = |path: PathBuf| match path.is_dir() {
         true => list_yaml_files(&path),
-        false => Vec::from_iter(
-            path.extension()
-                .is_some_and(|end| end == "yaml")
-                .then_some(path),
-        ),
+        false => Vec::from_iter(path.extension().is_some_and(|end| end == "yaml").then_some(path)),
     };
     paths.flat_map(expand).collect()
 }
@@ -25,18 +21,10 @@ fn the_rules_of_every_example_have_their_defaults() {
     for path in list_yaml_files(&Path::new(env!("CARGO_MANIFEST_DIR")).join("../examples")) {
         let text = std::fs::read_to_string(&path).expect("a file");
         let objects: Vec<Value> = serde_saphyr::from_multiple(&text).expect("YAML");
-        for object in objects
-            .iter()
-            .filter(|object| object["kind"] == "SecurityAssociation")
-        {
+        for object in objects.iter().filter(|object| object["kind"] == "SecurityAssociation") {
             let stored: SecurityAssociation =
                 serde_json::from_value(object.clone()).expect("valid");
-            assert_eq!(
-                object["spec"]["rules"],
-                json!(stored.spec.rules),
-                "{}",
-                path.display()
-            );
+            assert_eq!(object["spec"]["rules"], json!(stored.spec.rules), "{}", path.display());
             checked += 1;
         }
     }

@@ -39,30 +39,15 @@ fn load_errors(text: &str) -> Vec<String> {
 
 #[test]
 fn applies_defaults() {
-    let manifests = load(
-        "vpn.yaml",
-        &format!("# a comment\n---\n{GROUP}---\n{ASSOCIATION}---\n"),
-    )
-    .expect("a valid file");
+    let manifests = load("vpn.yaml", &format!("# a comment\n---\n{GROUP}---\n{ASSOCIATION}---\n"))
+        .expect("a valid file");
     assert_eq!((manifests.len(), manifests.is_empty()), (2, false));
     let group = &manifests.groups[0].spec;
-    assert_eq!(
-        group
-            .key_servers
-            .as_ref()
-            .map(|key_servers| key_servers.replicas),
-        Some(3)
-    );
+    assert_eq!(group.key_servers.as_ref().map(|key_servers| key_servers.replicas), Some(3));
     assert_eq!(group.direction, Direction::Bidirectional);
-    assert_eq!(
-        (group.traffic.sender_id_bits, group.traffic.prestaged_keys),
-        (24, 1)
-    );
+    assert_eq!((group.traffic.sender_id_bits, group.traffic.prestaged_keys), (24, 1));
     assert_eq!(group.registration.proposals.len(), 3);
-    assert_eq!(
-        manifests.security_associations[0].spec.transform.encryption,
-        Encryption::Aes256Gcm
-    );
+    assert_eq!(manifests.security_associations[0].spec.transform.encryption, Encryption::Aes256Gcm);
 }
 
 #[test]
@@ -90,10 +75,7 @@ fn schema_and_serde_defaults_agree() {
     let typed = serde_json::from_value(crate::support::group()).expect("a group");
     assert_eq!(
         manifests.groups[0],
-        crds::v1alpha1::GetVpnGroup {
-            status: manifests.groups[0].status.clone(),
-            ..typed
-        }
+        crds::v1alpha1::GetVpnGroup { status: manifests.groups[0].status.clone(), ..typed }
     );
     let member = serde_json::from_value::<crds::v1alpha1::GroupMember>(crate::support::member())
         .expect("a member");
@@ -110,10 +92,7 @@ fn reports_line_of_malformed_yaml() {
     let copied = load_errors(&GROUP.replace("kind: ", "kind:\u{a0}"));
     assert!(copied[0].contains("non-breaking space"), "{copied:?}");
     let twice = load_errors(&GROUP.replace("  groupID: 1\n", "  groupID: 1\n  groupID: 2\n"));
-    assert!(
-        twice[0].starts_with("vpn.yaml:7: malformed YAML"),
-        "{twice:?}"
-    );
+    assert!(twice[0].starts_with("vpn.yaml:7: malformed YAML"), "{twice:?}");
 }
 
 #[test]
@@ -124,17 +103,11 @@ fn a_file_may_have_ten_thousand_documents() {
             .is_some_and(|it| it.contains("document 10000: a manifest must be an object"))
     );
     let error = documents(10_001).expect("an error");
-    assert!(
-        error.ends_with(": file has more than 10000 documents; split the file"),
-        "{error}"
-    );
+    assert!(error.ends_with(": file has more than 10000 documents; split the file"), "{error}");
     // The document limit is checked before parsing, so the syntax errors are not reported.
     let malformed = format!("kind: [\n{}", "---\nkind: [\n".repeat(10_000));
     let error = load_errors(&malformed).pop().expect("an error");
-    assert!(
-        error.starts_with("vpn.yaml:20000: file has more than 10000"),
-        "{error}"
-    );
+    assert!(error.starts_with("vpn.yaml:20000: file has more than 10000"), "{error}");
 }
 
 #[test]
@@ -153,10 +126,9 @@ fn suggests_similar_name_for_unknown_field() {
         ]
     );
     assert_eq!(
-        load_errors(&ASSOCIATION.replace(
-            "      action: Permit",
-            "      action: Permit\n      colour: red"
-        )),
+        load_errors(
+            &ASSOCIATION.replace("      action: Permit", "      action: Permit\n      colour: red")
+        ),
         ["vpn.yaml:11: document 1 (SecurityAssociation rtp): spec.rules[0].colour: unknown field"]
     );
 }
@@ -256,10 +228,7 @@ fn reports_errors_from_all_documents() {
         ASSOCIATION.replace("order: 100", "order: 0")
     ));
     assert_eq!(found.len(), 2, "{found:?}");
-    assert!(
-        found[0].contains("document 1") && found[1].contains("document 2"),
-        "{found:?}"
-    );
+    assert!(found[0].contains("document 1") && found[1].contains("document 2"), "{found:?}");
 }
 
 /// `kubectl get -o yaml` prints multiple objects as a `List`.
@@ -271,10 +240,7 @@ fn loads_list_items_as_documents() {
         format!("apiVersion: v1\nitems:\n{items}kind: List\nmetadata:\n  resourceVersion: \"\"\n")
     };
     let manifests = load("vpn.yaml", &list(GROUP)).expect("a valid file");
-    let objects = (
-        manifests.groups.len(),
-        manifests.security_associations.len(),
-    );
+    let objects = (manifests.groups.len(), manifests.security_associations.len());
     assert_eq!(objects, (1, 1));
     assert_eq!(
         load_errors(&list(&GROUP.replace("groupID: 1", "groupId: 1"))),

@@ -29,18 +29,12 @@ fn validate_group_with(pointer: &str, value: i64) -> Vec<String> {
 fn assert_range(pointer: &str, accepted: &[i64], rejected: &[i64]) {
     let field = pointer.trim_start_matches('/').replace('/', ".");
     for value in accepted {
-        assert_eq!(
-            validate_group_with(pointer, *value),
-            Vec::<String>::new(),
-            "{field} {value}"
-        );
+        assert_eq!(validate_group_with(pointer, *value), Vec::<String>::new(), "{field} {value}");
     }
     for value in rejected {
         let errors = validate_group_with(pointer, *value);
         assert!(
-            errors
-                .iter()
-                .any(|message| message.starts_with(&format!("{field}: "))),
+            errors.iter().any(|message| message.starts_with(&format!("{field}: "))),
             "{field} {value}: {errors:?}"
         );
     }
@@ -70,10 +64,7 @@ fn unset_fields_get_defaults() {
         read(&association, "/spec/transform"),
         Some(json!({ "encryption": "AES256GCM", "encapsulation": "UDP" }))
     );
-    assert_eq!(
-        read(&association, "/spec/antiReplay"),
-        Some(json!({ "mode": "TimeBased" }))
-    );
+    assert_eq!(read(&association, "/spec/antiReplay"), Some(json!({ "mode": "TimeBased" })));
 }
 
 // GET VPN row 53
@@ -91,10 +82,7 @@ fn priorities_are_from_1_to_100() {
     }
     for rejected in [0, 101] {
         let errors = priorities(rejected);
-        assert!(
-            errors[0].starts_with("spec.keyServers.priorities[0].priority: "),
-            "{errors:?}"
-        );
+        assert!(errors[0].starts_with("spec.keyServers.priorities[0].priority: "), "{errors:?}");
     }
 }
 
@@ -105,15 +93,8 @@ fn lifetimes_of_the_registration_exchange_have_their_range_and_defaults() {
         let pointer = format!("/spec/registration/{field}");
         assert_range(&pointer, &[3_600], &[0, 86_401]);
     }
-    assert_range(
-        "/spec/registration/keyServerLifetimeSeconds",
-        &[86_400],
-        &[86_401],
-    );
-    assert_eq!(
-        schema_default("/spec/registration/keyServerLifetimeSeconds"),
-        json!(86_400)
-    );
+    assert_range("/spec/registration/keyServerLifetimeSeconds", &[86_400], &[86_401]);
+    assert_eq!(schema_default("/spec/registration/keyServerLifetimeSeconds"), json!(86_400));
 }
 
 // GET VPN row 218
@@ -122,52 +103,28 @@ fn dead_peer_detection_periods_have_ranges_and_default() {
     let pointer = "/spec/keyServers/deadPeerDetection/retryPeriodSeconds";
     assert_range(pointer, &[2, 60], &[1, 61]);
     assert_eq!(schema_default(pointer), json!(2));
-    assert_range(
-        "/spec/keyServers/deadPeerDetection/periodSeconds",
-        &[10, 3_600],
-        &[9, 3_601],
-    );
+    assert_range("/spec/keyServers/deadPeerDetection/periodSeconds", &[10, 3_600], &[9, 3_601]);
 }
 
 #[test]
 fn a_group_has_one_to_eight_key_servers() {
-    assert_range(
-        "/spec/keyServers/replicas",
-        &[1, 2, 3, 4, 5, 6, 7, 8],
-        &[0, 9],
-    );
+    assert_range("/spec/keyServers/replicas", &[1, 2, 3, 4, 5, 6, 7, 8], &[0, 9]);
 }
 
 // GET VPN row 20
 #[test]
 fn every_legacy_policy_page_maps_to_a_field() {
     let pages = [
-        (
-            "global settings",
-            Kind::GetVpnGroup,
-            "registration/requestLimit",
-        ),
-        (
-            "global settings",
-            Kind::GetVpnGroup,
-            "keyServers/deadPeerDetection",
-        ),
+        ("global settings", Kind::GetVpnGroup, "registration/requestLimit"),
+        ("global settings", Kind::GetVpnGroup, "keyServers/deadPeerDetection"),
         ("global settings", Kind::GetVpnGroup, "identity"),
         ("IKE proposal", Kind::GetVpnGroup, "registration/proposals"),
         ("group encryption", Kind::GetVpnGroup, "rekey"),
         ("group encryption", Kind::GetVpnGroup, "traffic"),
         ("group encryption", Kind::GetVpnGroup, "direction"),
         ("security associations", Kind::SecurityAssociation, "rules"),
-        (
-            "security associations",
-            Kind::SecurityAssociation,
-            "transform",
-        ),
-        (
-            "pre-shared key",
-            Kind::GetVpnGroup,
-            "authentication/preSharedKeySecretRef",
-        ),
+        ("security associations", Kind::SecurityAssociation, "transform"),
+        ("pre-shared key", Kind::GetVpnGroup, "authentication/preSharedKeySecretRef"),
         ("PKI", Kind::GetVpnGroup, "authentication/certificate"),
         ("key servers", Kind::GetVpnGroup, "keyServers"),
         ("group members", Kind::GroupMember, "bypass"),
@@ -202,20 +159,13 @@ fn group_member_has_interface_and_bypass_columns() {
         ("Local-Interface", ".spec.localInterface"),
         ("Bypass", ".spec.bypass[*].name"),
     ] {
-        assert!(
-            columns.contains(&(name.to_owned(), path.to_owned())),
-            "{columns:?}"
-        );
+        assert!(columns.contains(&(name.to_owned(), path.to_owned())), "{columns:?}");
     }
 }
 
 #[test]
 fn security_association_requires_rules() {
-    let errors = validate(&with_field(
-        &security_association(),
-        "/spec/rules",
-        Value::Null,
-    ));
+    let errors = validate(&with_field(&security_association(), "/spec/rules", Value::Null));
     assert_eq!(errors, ["spec.rules: is required"]);
 }
 
@@ -226,10 +176,7 @@ fn rejects_vrf_and_secondary_network_as_unknown_fields() {
         let pointer = format!("/spec/{field}");
         let errors = validate(&with_field(&member(), &pointer, json!("branch")));
         assert_eq!(errors.len(), 1, "{errors:?}");
-        assert!(
-            errors[0].starts_with(&format!("spec.{field}: unknown field")),
-            "{errors:?}"
-        );
+        assert!(errors[0].starts_with(&format!("spec.{field}: unknown field")), "{errors:?}");
     }
 }
 
@@ -245,11 +192,8 @@ fn rejects_member_keepalive_as_unknown_field() {
             assert!(errors[0].starts_with(&expected), "{errors:?}");
         }
     }
-    let errors = validate(&with_field(
-        &group(),
-        "/spec/registration",
-        json!({ "keepaliveSeconds": 10 }),
-    ));
+    let errors =
+        validate(&with_field(&group(), "/spec/registration", json!({ "keepaliveSeconds": 10 })));
     assert!(
         errors[0].starts_with("spec.registration.keepaliveSeconds: unknown field"),
         "{errors:?}"

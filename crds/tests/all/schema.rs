@@ -8,11 +8,7 @@ fn for_each_node(mut visit: impl FnMut(&str, &Value)) {
     for kind in Kind::ALL {
         let schema = kind.schema();
         for part in ["spec", "status"] {
-            walk(
-                &schema["properties"][part],
-                &format!("{kind}.{part}"),
-                &mut visit,
-            );
+            walk(&schema["properties"][part], &format!("{kind}.{part}"), &mut visit);
         }
     }
 }
@@ -47,9 +43,7 @@ fn has_type(node: &Value, kind: &str) -> bool {
 #[test]
 fn every_node_has_one_known_type() {
     assert_no_node("without a known type", |_, node| {
-        !["object", "array", "string", "integer"]
-            .iter()
-            .any(|kind| has_type(node, kind))
+        !["object", "array", "string", "integer"].iter().any(|kind| has_type(node, kind))
     });
 }
 
@@ -78,10 +72,7 @@ fn schemas_use_only_keywords_supported_offline() {
         "x-kubernetes-validations",
     ];
     assert_no_node("with an unknown keyword", |_, node| {
-        node.as_object()
-            .into_iter()
-            .flatten()
-            .any(|(key, _)| !KNOWN.contains(&key.as_str()))
+        node.as_object().into_iter().flatten().any(|(key, _)| !KNOWN.contains(&key.as_str()))
     });
 }
 
@@ -102,22 +93,18 @@ fn every_list_is_bounded_and_has_a_merge_strategy() {
     });
     assert_no_node("a list without a type", |_, node| {
         has_type(node, "array")
-            && !["atomic", "set", "map"]
-                .iter()
-                .any(|kind| node["x-kubernetes-list-type"] == *kind)
+            && !["atomic", "set", "map"].iter().any(|kind| node["x-kubernetes-list-type"] == *kind)
     });
     assert_no_node("a keyed list without keys that are required", |_, node| {
         node["x-kubernetes-list-type"] == "map"
-            && node["x-kubernetes-list-map-keys"]
-                .as_array()
-                .is_none_or(|keys| {
-                    keys.is_empty()
-                        || keys.iter().any(|key| {
-                            !node["items"]["required"]
-                                .as_array()
-                                .is_some_and(|required| required.contains(key))
-                        })
-                })
+            && node["x-kubernetes-list-map-keys"].as_array().is_none_or(|keys| {
+                keys.is_empty()
+                    || keys.iter().any(|key| {
+                        !node["items"]["required"]
+                            .as_array()
+                            .is_some_and(|required| required.contains(key))
+                    })
+            })
     });
 }
 
@@ -140,26 +127,19 @@ fn every_field_is_documented() {
     assert_no_node("without a description", |path, node| {
         !path.ends_with("[]")
             && !path.ends_with("{}")
-            && node["description"]
-                .as_str()
-                .is_none_or(|text| text.len() < 3)
+            && node["description"].as_str().is_none_or(|text| text.len() < 3)
     });
 }
 
 #[test]
 fn object_defaults_include_nested_defaults() {
     assert_no_node("an empty object as default", |_, node| {
-        node["default"]
-            .as_object()
-            .is_some_and(serde_json::Map::is_empty)
+        node["default"].as_object().is_some_and(serde_json::Map::is_empty)
     });
     // An object's default must include the defaults of its fields, because not every tool applies
     // defaults recursively.
     for_each_node(|path, node| {
-        if let Some(default) = node["default"]
-            .as_object()
-            .filter(|_| !path.ends_with(".status"))
-        {
+        if let Some(default) = node["default"].as_object().filter(|_| !path.ends_with(".status")) {
             for (name, child) in node["properties"].as_object().into_iter().flatten() {
                 if !child["default"].is_null() {
                     assert_eq!(
@@ -177,23 +157,19 @@ fn object_defaults_include_nested_defaults() {
 fn names_are_camel_case_with_acronyms_in_one_case() {
     const ACRONYMS: [&str; 4] = ["Id", "Ip", "Mtu", "Dns"];
     assert_no_node("a misspelt name", |path, node| {
-        node["properties"]
-            .as_object()
-            .into_iter()
-            .flatten()
-            .any(|(name, _)| {
-                !name.starts_with(|letter: char| letter.is_ascii_lowercase())
-                    || !name.chars().all(|letter| letter.is_ascii_alphanumeric())
-                    || ACRONYMS.iter().any(|acronym| {
-                        name.match_indices(acronym).any(|(at, _)| {
-                            let after = name.get(at + acronym.len()..).unwrap_or_default();
-                            after.is_empty()
-                                || after.starts_with(|letter: char| {
-                                    letter.is_ascii_uppercase() || letter == 's'
-                                })
-                        })
-                    }) && !path.is_empty()
-            })
+        node["properties"].as_object().into_iter().flatten().any(|(name, _)| {
+            !name.starts_with(|letter: char| letter.is_ascii_lowercase())
+                || !name.chars().all(|letter| letter.is_ascii_alphanumeric())
+                || ACRONYMS.iter().any(|acronym| {
+                    name.match_indices(acronym).any(|(at, _)| {
+                        let after = name.get(at + acronym.len()..).unwrap_or_default();
+                        after.is_empty()
+                            || after.starts_with(|letter: char| {
+                                letter.is_ascii_uppercase() || letter == 's'
+                            })
+                    })
+                }) && !path.is_empty()
+        })
     });
     let group = &Kind::GetVpnGroup.schema()["properties"]["spec"]["properties"];
     assert!(group["groupID"].is_object());
@@ -214,11 +190,7 @@ fn every_cel_rule_has_a_message_and_a_valid_field_path() {
     let mut rules = 0;
     for kind in Kind::ALL {
         walk(kind.schema(), kind.name(), &mut |path, node| {
-            for rule in node["x-kubernetes-validations"]
-                .as_array()
-                .into_iter()
-                .flatten()
-            {
+            for rule in node["x-kubernetes-validations"].as_array().into_iter().flatten() {
                 rules += 1;
                 assert!(
                     rule["message"].is_string() || rule["messageExpression"].is_string(),
@@ -241,11 +213,7 @@ fn every_cel_rule_has_a_message_and_a_valid_field_path() {
 fn every_status_starts_as_not_observed() {
     for kind in Kind::ALL {
         let status = &kind.schema()["properties"]["status"];
-        assert_eq!(
-            status["default"],
-            serde_json::json!({ "observedGeneration": -1 }),
-            "{kind}"
-        );
+        assert_eq!(status["default"], serde_json::json!({ "observedGeneration": -1 }), "{kind}");
         assert_eq!(
             status["properties"]["conditions"]["x-kubernetes-list-map-keys"],
             serde_json::json!(["type"])
@@ -276,10 +244,7 @@ fn crds_have_expected_names_columns_and_subresources() {
         (Kind::SecurityAssociation, "gvsa"),
         (Kind::GroupMember, "gvm"),
     ] {
-        assert_eq!(
-            names(kind),
-            (short.into(), "getvpn".into(), "Namespaced".into())
-        );
+        assert_eq!(names(kind), (short.into(), "getvpn".into(), "Namespaced".into()));
         let version = &manifest(kind)["spec"]["versions"][0];
         assert!(version["subresources"]["status"].is_object(), "{kind}");
         assert!(
@@ -307,10 +272,7 @@ fn generated_files_are_current() {
         .into_iter()
         .map(|(name, text)| (root.join("generated").join(name), text))
         .collect();
-    expected.push((
-        root.join("../docs/reference/crds.md"),
-        crds::reference_markdown(),
-    ));
+    expected.push((root.join("../docs/reference/crds.md"), crds::reference_markdown()));
     for (path, text) in expected {
         let found = std::fs::read_to_string(&path).unwrap_or_default();
         assert!(

@@ -16,17 +16,11 @@ fn authentication_identity_and_authorization_must_be_consistent() {
             "certificate authorization rejects Hostname identity",
             &base,
             &[
-                (
-                    "/spec/authorization",
-                    json!({ "mode": "Certificate", "subjects": ["CN=*"] }),
-                ),
+                ("/spec/authorization", json!({ "mode": "Certificate", "subjects": ["CN=*"] })),
                 ("/spec/identity", json!("DistinguishedName")),
             ],
             &[
-                (
-                    "/spec/authorization",
-                    json!({ "mode": "Certificate", "subjects": ["CN=*"] }),
-                ),
+                ("/spec/authorization", json!({ "mode": "Certificate", "subjects": ["CN=*"] })),
                 ("/spec/identity", json!("Hostname")),
             ],
             &[
@@ -73,11 +67,7 @@ fn authentication_identity_and_authorization_must_be_consistent() {
         ),
         case(
             "GDOI rejects the default authentication",
-            &with_field(
-                &base,
-                "/spec/registration",
-                json!({ "gdoi": { "mode": "Allowed" } }),
-            ),
+            &with_field(&base, "/spec/registration", json!({ "gdoi": { "mode": "Allowed" } })),
             &[("/spec/authentication", psk.clone())],
             &[],
             &[
@@ -86,11 +76,7 @@ fn authentication_identity_and_authorization_must_be_consistent() {
         ),
         case(
             "GDOI certificates must come from a Secret",
-            &with_field(
-                &base,
-                "/spec/registration",
-                json!({ "gdoi": { "mode": "Only" } }),
-            ),
+            &with_field(&base, "/spec/registration", json!({ "gdoi": { "mode": "Only" } })),
             &[(
                 "/spec/authentication",
                 json!({ "certificate": { "issuer": "Secret", "secretRef": { "name": "rsa" } } }),
@@ -103,15 +89,9 @@ fn authentication_identity_and_authorization_must_be_consistent() {
         case(
             "certificate authorization requires certificate authentication",
             &with_field(&base, "/spec/identity", json!("DistinguishedName")),
-            &[(
-                "/spec/authorization",
-                json!({ "mode": "Certificate", "subjects": ["CN=*"] }),
-            )],
+            &[("/spec/authorization", json!({ "mode": "Certificate", "subjects": ["CN=*"] }))],
             &[
-                (
-                    "/spec/authorization",
-                    json!({ "mode": "Certificate", "subjects": ["CN=*"] }),
-                ),
+                ("/spec/authorization", json!({ "mode": "Certificate", "subjects": ["CN=*"] })),
                 ("/spec/authentication", psk.clone()),
             ],
             &[
@@ -134,10 +114,7 @@ fn authentication_identity_and_authorization_must_be_consistent() {
         case(
             "certificate settings require Certificate mode",
             &base,
-            &[(
-                "/spec/authentication",
-                certificate(json!({ "issuer": "Internal" })),
-            )],
+            &[("/spec/authentication", certificate(json!({ "issuer": "Internal" })))],
             &[(
                 "/spec/authentication",
                 json!({ "mode": "PreSharedKey", "preSharedKeySecretRef": { "name": "psk" }, "certificate": {} }),
@@ -168,10 +145,7 @@ fn authentication_identity_and_authorization_must_be_consistent() {
                 "/spec/authentication",
                 certificate(json!({ "issuer": "Secret", "secretRef": { "name": "tls" } })),
             )],
-            &[(
-                "/spec/authentication",
-                certificate(json!({ "issuer": "Secret" })),
-            )],
+            &[("/spec/authentication", certificate(json!({ "issuer": "Secret" })))],
             &[
                 "spec.authentication.certificate.secretRef: `secretRef` must be set when `issuer` is 'Secret' and may not be set otherwise",
             ],
@@ -183,10 +157,7 @@ fn authentication_identity_and_authorization_must_be_consistent() {
                 "/spec/authentication",
                 certificate(json!({ "issuer": "CertManager", "issuerRef": { "name": "ca" } })),
             )],
-            &[(
-                "/spec/authentication",
-                certificate(json!({ "issuer": "CertManager" })),
-            )],
+            &[("/spec/authentication", certificate(json!({ "issuer": "CertManager" })))],
             &[
                 "spec.authentication.certificate.issuerRef: `issuerRef` must be set when `issuer` is 'CertManager' and may not be set otherwise",
             ],
@@ -227,10 +198,7 @@ fn certificate_setup_error_identifies_the_invalid_field() {
             json!({ "mode": "Certificate", "certificate": { "issuer": "Secret", "secretRef": { "name": "tls" } } }),
         ),
         ("/spec/identity", json!("DistinguishedName")),
-        (
-            "/spec/authorization",
-            json!({ "mode": "Certificate", "subjects": ["CN=*"] }),
-        ),
+        ("/spec/authorization", json!({ "mode": "Certificate", "subjects": ["CN=*"] })),
     ];
     let changed = |pointer: &'static str, value: Value| {
         let mut changes = valid.to_vec();
@@ -285,14 +253,8 @@ fn other_namespaces_are_allowed_by_name_or_label_and_with_internal_certificates(
                 "/spec/migration",
                 json!({}),
             ),
-            &[(
-                "/spec/registration",
-                json!({ "gdoi": { "mode": "Disabled" } }),
-            )],
-            &[(
-                "/spec/registration",
-                json!({ "gdoi": { "mode": "Allowed" } }),
-            )],
+            &[("/spec/registration", json!({ "gdoi": { "mode": "Disabled" } }))],
+            &[("/spec/registration", json!({ "gdoi": { "mode": "Allowed" } }))],
             &[
                 "spec.migration: may not be set with `externalKeyServers` or `registration.gdoi`; change `direction` by hand",
             ],
@@ -343,12 +305,8 @@ fn other_namespaces_are_allowed_by_name_or_label_and_with_internal_certificates(
 
 #[test]
 fn protocols_and_ignored_policies_are_well_formed() {
-    let protocols = |names: Value| {
-        (
-            "/spec/flowAnnouncements",
-            json!({ "allowedProtocols": names }),
-        )
-    };
+    let protocols =
+        |names: Value| ("/spec/flowAnnouncements", json!({ "allowedProtocols": names }));
     let ignored = |name: &str| ("/spec/ignorePluginPolicies", json!([name]));
     run(vec![
         case(

@@ -30,26 +30,13 @@ fn group_id_and_storage_class_are_immutable_and_volumes_cannot_shrink() {
     }] });
     let expanded = with_field(&old, "/spec/keyServers/storage", json!({ "size": "2Gi" }));
     let stalled = with_field(&expanded, "/status", rejected_status);
-    let reverted = with_field(
-        &stalled,
-        "/spec/keyServers/storage",
-        json!({ "size": "1Gi" }),
-    );
+    let reverted = with_field(&stalled, "/spec/keyServers/storage", json!({ "size": "1Gi" }));
     let result = check::update(Kind::GetVpnGroup, &reverted, &stalled);
     assert!(result.is_ok(), "{result:?}");
-    let with_class = with_field(
-        &old,
-        "/spec/keyServers/storage",
-        json!({ "className": "fast" }),
-    );
-    for invalid in [
-        &old,
-        &with_field(
-            &old,
-            "/spec/keyServers/storage",
-            json!({ "className": "slow" }),
-        ),
-    ] {
+    let with_class = with_field(&old, "/spec/keyServers/storage", json!({ "className": "fast" }));
+    for invalid in
+        [&old, &with_field(&old, "/spec/keyServers/storage", json!({ "className": "slow" }))]
+    {
         run_update(
             "storage class cannot be changed or removed",
             &with_class,
@@ -67,10 +54,9 @@ fn group_id_and_storage_class_are_immutable_and_volumes_cannot_shrink() {
     );
     let with_type = |name| with_field(&old, "/spec/keyServers/storage", json!({ "type": name }));
     let empty_dir = with_type("EmptyDir");
-    for (before, valid, invalid) in [
-        (&old, &with_type("PersistentVolumeClaim"), &empty_dir),
-        (&empty_dir, &empty_dir, &old),
-    ] {
+    for (before, valid, invalid) in
+        [(&old, &with_type("PersistentVolumeClaim"), &empty_dir), (&empty_dir, &empty_dir, &old)]
+    {
         run_update(
             "storage type cannot be changed",
             before,
@@ -90,10 +76,7 @@ fn rekey_and_lifetime_settings_must_be_consistent() {
         case(
             "Multicast transport requires multicast settings",
             &base,
-            &[(
-                "/spec/rekey",
-                json!({ "transport": "Multicast", "multicast": multicast }),
-            )],
+            &[("/spec/rekey", json!({ "transport": "Multicast", "multicast": multicast }))],
             &[("/spec/rekey", json!({ "transport": "Multicast" }))],
             &[
                 "spec.rekey.multicast: `multicast` must be set when `transport` is 'Multicast' and may not be set otherwise",
@@ -139,10 +122,7 @@ fn rekey_and_lifetime_settings_must_be_consistent() {
                 "/spec/rekey",
                 json!({ "signingKey": { "source": "Secret", "secretRef": { "name": "rekey-rsa" } } }),
             )],
-            &[(
-                "/spec/rekey",
-                json!({ "signingKey": { "source": "Secret" } }),
-            )],
+            &[("/spec/rekey", json!({ "signingKey": { "source": "Secret" } }))],
             &[
                 "spec.rekey.signingKey.secretRef: `secretRef` must be set when `source` is 'Secret' and may not be set otherwise",
             ],
@@ -150,14 +130,8 @@ fn rekey_and_lifetime_settings_must_be_consistent() {
         case(
             "minimum signing key rotation period",
             &base,
-            &[(
-                "/spec/rekey",
-                json!({ "signingKey": { "rotationPeriodDays": 30 } }),
-            )],
-            &[(
-                "/spec/rekey",
-                json!({ "signingKey": { "rotationPeriodDays": 29 } }),
-            )],
+            &[("/spec/rekey", json!({ "signingKey": { "rotationPeriodDays": 30 } }))],
+            &[("/spec/rekey", json!({ "signingKey": { "rotationPeriodDays": 29 } }))],
             &[
                 "spec.rekey.signingKey.rotationPeriodDays: `rotationPeriodDays` must be 0 or greater than or equal to 30",
             ],
@@ -202,14 +176,9 @@ fn multicast_rekeys_go_to_a_routable_multicast_address() {
             "should accept {accepted}"
         );
     }
-    for rejected in [
-        "224.0.0.5",
-        "10.0.0.1",
-        "240.0.0.1",
-        "fd00::1",
-        "voice.example",
-        "232.1.1.0/24",
-    ] {
+    for rejected in
+        ["224.0.0.5", "10.0.0.1", "240.0.0.1", "fd00::1", "voice.example", "232.1.1.0/24"]
+    {
         assert_eq!(
             validate_create(&with_field(&group(), "/spec/rekey", rekey(rejected))),
             [expected],

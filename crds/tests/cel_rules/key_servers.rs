@@ -41,14 +41,8 @@ fn key_server_settings_must_be_consistent() {
         case(
             "priority ordinals are below replicas",
             &base,
-            &[(
-                "/spec/keyServers/priorities",
-                json!([{ "ordinal": 2, "priority": 50 }]),
-            )],
-            &[(
-                "/spec/keyServers/priorities",
-                json!([{ "ordinal": 3, "priority": 50 }]),
-            )],
+            &[("/spec/keyServers/priorities", json!([{ "ordinal": 2, "priority": 50 }]))],
+            &[("/spec/keyServers/priorities", json!([{ "ordinal": 3, "priority": 50 }]))],
             &[
                 "spec.keyServers.priorities: each `priorities[].ordinal` must be less than `replicas`",
             ],
@@ -92,10 +86,7 @@ fn key_server_settings_must_be_consistent() {
             "shared key servers require authorization",
             &base,
             &[],
-            &[
-                ("/spec/keyServers", Value::Null),
-                ("/spec/keyServersFrom", shared),
-            ],
+            &[("/spec/keyServers", Value::Null), ("/spec/keyServersFrom", shared)],
             &[
                 "spec.authorization.mode: `authorization.mode` may not be 'Disabled' when `keyServersFrom` is set",
             ],
@@ -103,27 +94,15 @@ fn key_server_settings_must_be_consistent() {
         case(
             "no duplicates in defaultOrder",
             &base,
-            &[(
-                "/spec/keyServers/registration",
-                json!({ "defaultOrder": [2, 0, 1] }),
-            )],
-            &[(
-                "/spec/keyServers/registration",
-                json!({ "defaultOrder": [2, 2] }),
-            )],
+            &[("/spec/keyServers/registration", json!({ "defaultOrder": [2, 0, 1] }))],
+            &[("/spec/keyServers/registration", json!({ "defaultOrder": [2, 2] }))],
             &["spec.keyServers.registration.defaultOrder: must not contain duplicates"],
         ),
         case(
             "defaultOrder ordinals are below replicas",
             &base,
-            &[(
-                "/spec/keyServers/registration",
-                json!({ "defaultOrder": [2] }),
-            )],
-            &[(
-                "/spec/keyServers/registration",
-                json!({ "defaultOrder": [3] }),
-            )],
+            &[("/spec/keyServers/registration", json!({ "defaultOrder": [2] }))],
+            &[("/spec/keyServers/registration", json!({ "defaultOrder": [3] }))],
             &[
                 "spec.keyServers.registration.defaultOrder: each number in `defaultOrder` must be less than `replicas`",
             ],
@@ -158,14 +137,8 @@ fn key_server_settings_must_be_consistent() {
         case(
             "NAT traversal port is 4500",
             &base,
-            &[(
-                "/spec/keyServers/service",
-                json!({ "port": 1848, "natTraversalPort": 4500 }),
-            )],
-            &[(
-                "/spec/keyServers/service",
-                json!({ "port": 1848, "natTraversalPort": 4501 }),
-            )],
+            &[("/spec/keyServers/service", json!({ "port": 1848, "natTraversalPort": 4500 }))],
+            &[("/spec/keyServers/service", json!({ "port": 1848, "natTraversalPort": 4501 }))],
             &[
                 "spec.keyServers.service.natTraversalPort: must be 4500; members use only this port for NAT traversal",
             ],

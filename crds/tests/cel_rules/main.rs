@@ -34,18 +34,11 @@ pub(crate) fn case(
     expected_errors: &'static [&'static str],
 ) -> Case {
     let apply = |changes: &[(&str, Value)]| {
-        changes
-            .iter()
-            .fold(base.clone(), |object, (pointer, value)| {
-                with_field(&object, pointer, value.clone())
-            })
+        changes.iter().fold(base.clone(), |object, (pointer, value)| {
+            with_field(&object, pointer, value.clone())
+        })
     };
-    Case {
-        rule,
-        accepted: apply(accepted),
-        rejected: apply(rejected),
-        expected_errors,
-    }
+    Case { rule, accepted: apply(accepted), rejected: apply(rejected), expected_errors }
 }
 
 pub(crate) fn run(cases: Vec<Case>) {
@@ -80,9 +73,5 @@ pub(crate) fn run_update(
         Vec::<String>::new(),
         "{rule}: should accept {accepted}"
     );
-    assert_eq!(
-        validate_update(rejected, old),
-        expected_errors,
-        "{rule}: should reject {rejected}"
-    );
+    assert_eq!(validate_update(rejected, old), expected_errors, "{rule}: should reject {rejected}");
 }

@@ -47,10 +47,7 @@ fn member_settings_must_be_consistent() {
             "failClosed settings require FailClosed mode",
             &base,
             &[("/spec/failClosed", json!({}))],
-            &[
-                ("/spec/failureMode", json!("FailOpen")),
-                ("/spec/failClosed", json!({})),
-            ],
+            &[("/spec/failureMode", json!("FailOpen")), ("/spec/failClosed", json!({}))],
             &["spec.failClosed: `failClosed` may be set only when `failureMode` is 'FailClosed'"],
         ),
         case(
@@ -70,25 +67,15 @@ fn member_settings_must_be_consistent() {
         case(
             "unique flow names in allowClear",
             &base,
-            &[(
-                "/spec/failClosed",
-                json!({ "allowClear": [{ "name": "a" }] }),
-            )],
-            &[(
-                "/spec/failClosed",
-                json!({ "allowClear": [{ "name": "a" }, { "name": "a" }] }),
-            )],
+            &[("/spec/failClosed", json!({ "allowClear": [{ "name": "a" }] }))],
+            &[("/spec/failClosed", json!({ "allowClear": [{ "name": "a" }, { "name": "a" }] }))],
             &["spec.failClosed.allowClear: flow names must be unique"],
         ),
         case(
             "flow uses one IP family",
             &base,
-            &[flow(
-                json!({ "source": "fd00::/8", "destination": "fd00::/8" }),
-            )],
-            &[flow(
-                json!({ "source": "fd00::/8", "destination": "10.0.0.0/8" }),
-            )],
+            &[flow(json!({ "source": "fd00::/8", "destination": "fd00::/8" }))],
+            &[flow(json!({ "source": "fd00::/8", "destination": "10.0.0.0/8" }))],
             &[
                 "spec.bypass[0].destination: `source` and `destination` must be of the same IP family",
             ],
@@ -96,9 +83,7 @@ fn member_settings_must_be_consistent() {
         case(
             "ports require TCP or UDP",
             &base,
-            &[flow(
-                json!({ "protocol": "TCP", "destinationPorts": ["2049"] }),
-            )],
+            &[flow(json!({ "protocol": "TCP", "destinationPorts": ["2049"] }))],
             &[flow(json!({ "destinationPorts": ["2049"] }))],
             &[
                 "spec.bypass[0].destinationPorts: `destinationPorts` may be set only when `protocol` is 'TCP' or 'UDP'",
@@ -156,10 +141,7 @@ fn bypass_pods_require_a_valid_non_empty_selector() {
         case(
             "a selector is required",
             &base,
-            &[(
-                "/spec/bypassPods",
-                json!([{ "name": "a", "namespaceSelector": selector }]),
-            )],
+            &[("/spec/bypassPods", json!([{ "name": "a", "namespaceSelector": selector }]))],
             &[("/spec/bypassPods", json!([{ "name": "a" }]))],
             &["spec.bypassPods[0].podSelector: `podSelector` or `namespaceSelector` must be set"],
         ),
@@ -182,9 +164,7 @@ fn bypass_pods_require_a_valid_non_empty_selector() {
         case(
             "In operator requires values",
             &base,
-            &[with_expression(
-                json!({ "key": "app", "operator": "Exists" }),
-            )],
+            &[with_expression(json!({ "key": "app", "operator": "Exists" }))],
             &[with_expression(json!({ "key": "app", "operator": "In" }))],
             &[
                 "spec.bypassPods[0].podSelector.matchExpressions[0].values: `values` must be set when `operator` is 'In' or 'NotIn', and only then",

@@ -20,12 +20,7 @@ fn group_ref_is_immutable() {
 
 #[test]
 fn links_need_a_site_and_valid_names() {
-    let site = |name: &str| {
-        (
-            "/spec/site",
-            json!({ "name": name, "networks": ["10.1.0.0/16"] }),
-        )
-    };
+    let site = |name: &str| ("/spec/site", json!({ "name": name, "networks": ["10.1.0.0/16"] }));
     let links = |name: &str| {
         let link = json!({ "name": name, "networks": ["10.2.0.0/16"], "addresses": ["192.0.2.1:1"], "caBundle": "CA" });
         ("/spec/links", json!([link]))

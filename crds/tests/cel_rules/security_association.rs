@@ -28,9 +28,7 @@ fn traffic_rules_must_be_enforceable() {
         case(
             "rule uses one IP family",
             &base,
-            &[rule(
-                json!({ "source": "fd00::/8", "destination": "fd00::/8" }),
-            )],
+            &[rule(json!({ "source": "fd00::/8", "destination": "fd00::/8" }))],
             &[rule(json!({ "destination": "fd00::/8" }))],
             &[
                 "spec.rules[1].destination: `source` and `destination` must be of the same IP family",
@@ -39,12 +37,8 @@ fn traffic_rules_must_be_enforceable() {
         case(
             "destination ports require TCP or UDP",
             &base,
-            &[rule(
-                json!({ "protocol": "UDP", "destinationPorts": ["16384-32767"] }),
-            )],
-            &[rule(
-                json!({ "protocol": "OSPF", "destinationPorts": ["16384-32767"] }),
-            )],
+            &[rule(json!({ "protocol": "UDP", "destinationPorts": ["16384-32767"] }))],
+            &[rule(json!({ "protocol": "OSPF", "destinationPorts": ["16384-32767"] }))],
             &[
                 "spec.rules[1].destinationPorts: `destinationPorts` may be set only when `protocol` is 'TCP' or 'UDP'",
             ],
@@ -123,12 +117,7 @@ fn traffic_rules_must_be_enforceable() {
     }
     for case in &mut cases {
         if case.rule == "CIDR without host bits" {
-            assert_eq!(
-                validate_create(&case.rejected),
-                [cidr],
-                "should reject {}",
-                case.rejected
-            );
+            assert_eq!(validate_create(&case.rejected), [cidr], "should reject {}", case.rejected);
             case.rejected = case.accepted.clone();
         }
     }
@@ -165,18 +154,9 @@ fn ports_are_numbers_or_ascending_ranges() {
 #[test]
 fn only_ciphers_that_authenticate_are_accepted() {
     let cipher = |name: &str| {
-        with_field(
-            &security_association(),
-            "/spec/transform",
-            json!({ "encryption": name }),
-        )
+        with_field(&security_association(), "/spec/transform", json!({ "encryption": name }))
     };
-    for accepted in [
-        "AES256GCM",
-        "AES128GCM",
-        "ChaCha20Poly1305",
-        "AES256CBC-SHA1",
-    ] {
+    for accepted in ["AES256GCM", "AES128GCM", "ChaCha20Poly1305", "AES256CBC-SHA1"] {
         assert_eq!(
             validate_create(&cipher(accepted)),
             Vec::<String>::new(),
@@ -198,12 +178,8 @@ fn only_ciphers_that_authenticate_are_accepted() {
 fn pair_keys_need_aes_256_gcm_between_members() {
     let between_members = json!([{ "name": "all", "action": "Permit", "between": "Members" }]);
     let rules = || ("/spec/rules", between_members.clone());
-    let pairs = |cipher: &str| {
-        (
-            "/spec/transform",
-            json!({ "keying": "Pairs", "encryption": cipher }),
-        )
-    };
+    let pairs =
+        |cipher: &str| ("/spec/transform", json!({ "keying": "Pairs", "encryption": cipher }));
     let base = security_association();
     run(vec![
         case(
@@ -232,14 +208,8 @@ fn anti_replay_window_must_match_mode() {
         case(
             "windowSeconds requires TimeBased",
             &base,
-            &[(
-                "/spec/antiReplay",
-                json!({ "mode": "TimeBased", "windowSeconds": 5 }),
-            )],
-            &[(
-                "/spec/antiReplay",
-                json!({ "mode": "Counter", "windowSeconds": 5 }),
-            )],
+            &[("/spec/antiReplay", json!({ "mode": "TimeBased", "windowSeconds": 5 }))],
+            &[("/spec/antiReplay", json!({ "mode": "Counter", "windowSeconds": 5 }))],
             &[
                 "spec.antiReplay.windowSeconds: `windowSeconds` may be set only when `mode` is 'TimeBased'",
             ],
@@ -248,10 +218,7 @@ fn anti_replay_window_must_match_mode() {
             "windowMilliseconds requires TimeBased",
             &base,
             &[("/spec/antiReplay", json!({ "windowMilliseconds": 1500 }))],
-            &[(
-                "/spec/antiReplay",
-                json!({ "mode": "Disabled", "windowMilliseconds": 1500 }),
-            )],
+            &[("/spec/antiReplay", json!({ "mode": "Disabled", "windowMilliseconds": 1500 }))],
             &[
                 "spec.antiReplay.windowMilliseconds: `windowMilliseconds` may be set only when `mode` is 'TimeBased'",
             ],
@@ -260,10 +227,7 @@ fn anti_replay_window_must_match_mode() {
             "only one window field",
             &base,
             &[("/spec/antiReplay", json!({ "mode": "Counter" }))],
-            &[(
-                "/spec/antiReplay",
-                json!({ "windowSeconds": 5, "windowMilliseconds": 1500 }),
-            )],
+            &[("/spec/antiReplay", json!({ "windowSeconds": 5, "windowMilliseconds": 1500 }))],
             &[
                 "spec.antiReplay.windowMilliseconds: only one of `windowSeconds` and `windowMilliseconds` may be set",
             ],

@@ -20,10 +20,8 @@ pub(super) fn assert_same_errors(
     expected: &[String],
 ) {
     let kubeconfig = Kubeconfig::read_from(path).expect("a kubeconfig");
-    let runtime = tokio::runtime::Builder::new_current_thread()
-        .enable_all()
-        .build()
-        .expect("a runtime");
+    let runtime =
+        tokio::runtime::Builder::new_current_thread().enable_all().build().expect("a runtime");
     let result = runtime.block_on(async {
         let client = connect(kubeconfig).await;
         match old {
@@ -36,9 +34,7 @@ pub(super) fn assert_same_errors(
     for error in expected {
         let (field, message) = error.split_once(": ").unwrap_or(("", error));
         assert!(
-            causes
-                .iter()
-                .any(|cause| cause.starts_with(field) && cause.contains(message)),
+            causes.iter().any(|cause| cause.starts_with(field) && cause.contains(message)),
             "the API server did not report {error:?}: {causes:?}"
         );
     }
@@ -64,10 +60,7 @@ async fn update(client: &Client, old: &Value, new: &Value) -> kube::Result<()> {
     let created = api.create(&PostParams::default(), &stored).await;
     created.unwrap_or_else(|error| panic!("{old}: {error}"));
 
-    let (mut new, path) = (
-        with_paused_annotation(new),
-        format!("{}/{name}", collection_path(old)),
-    );
+    let (mut new, path) = (with_paused_annotation(new), format!("{}/{name}", collection_path(old)));
     let result = loop {
         let current = api.get(name).await.expect("the object");
         new["metadata"]["resourceVersion"] = json!(current.metadata.resource_version);
@@ -106,11 +99,7 @@ fn resource(object: &Value) -> ApiResource {
 }
 
 fn collection_path(object: &Value) -> String {
-    let ApiResource {
-        api_version,
-        plural,
-        ..
-    } = resource(object);
+    let ApiResource { api_version, plural, .. } = resource(object);
     format!("/apis/{api_version}/namespaces/{NAMESPACE}/{plural}")
 }
 
@@ -131,9 +120,5 @@ fn causes(error: kube::Error) -> Vec<String> {
         .filter(|cause| cause.field != "<nil>")
         .map(|cause| format!("{}: {}", cause.field, cause.message))
         .collect();
-    if causes.is_empty() {
-        vec![status.message]
-    } else {
-        causes
-    }
+    if causes.is_empty() { vec![status.message] } else { causes }
 }

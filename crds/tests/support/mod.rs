@@ -1,10 +1,6 @@
 //! Minimal valid objects and validation helpers for the tests.
 
-#![allow(
-    dead_code,
-    unreachable_pub,
-    reason = "each test binary uses only some of the helpers"
-)]
+#![allow(dead_code, unreachable_pub, reason = "each test binary uses only some of the helpers")]
 
 mod api_server;
 
@@ -85,12 +81,7 @@ fn kind(object: &Value) -> Kind {
 }
 
 fn error_messages(result: Result<(), Vec<Violation>>) -> Vec<String> {
-    result
-        .err()
-        .into_iter()
-        .flatten()
-        .map(|violation| violation.to_string())
-        .collect()
+    result.err().into_iter().flatten().map(|violation| violation.to_string()).collect()
 }
 
 /// Asserts that schema validation and typed validation report the same errors. An object that
@@ -101,10 +92,7 @@ fn assert_validators_agree(object: &Value, old: Option<&Value>, by_schema: &[Str
     if let Some(path) = std::env::var_os("GETVPN_KUBECONFIG") {
         api_server::assert_same_errors(path.as_ref(), object, old, by_schema);
     } else if let Some(by_type) = validate_typed(object, old) {
-        assert_eq!(
-            by_schema, by_type,
-            "schema validation and typed validation should agree"
-        );
+        assert_eq!(by_schema, by_type, "schema validation and typed validation should agree");
     } else {
         assert!(
             !by_schema.is_empty(),

@@ -34,9 +34,7 @@ async fn every_member_registers_once_and_acknowledges_every_rekey() {
         interval: Duration::ZERO,
     };
     let mut reported_rekeys = 0;
-    let report = rekey::run(&plan, |_, _| reported_rekeys += 1)
-        .await
-        .expect("the load test runs");
+    let report = rekey::run(&plan, |_, _| reported_rekeys += 1).await.expect("the load test runs");
     let registered = &report.registrations;
     assert!(registered.is_success(), "{registered}");
     assert_eq!(registered.registrations.latencies.len(), MEMBER_COUNT);
@@ -63,27 +61,18 @@ async fn members_with_certificates_register_at_three_key_servers_and_hold_the_sa
 #[tokio::test(flavor = "multi_thread")]
 async fn registration_storm_loses_no_member_with_psk_or_certificates() {
     const STORM_MEMBER_COUNT: usize = 200;
-    for authentication in [
-        MemberAuthMethod::PreSharedKey,
-        MemberAuthMethod::Certificate,
-    ] {
+    for authentication in [MemberAuthMethod::PreSharedKey, MemberAuthMethod::Certificate] {
         let storm = registrations::Plan {
             members: STORM_MEMBER_COUNT,
             concurrency: STORM_MEMBER_COUNT,
             ..registration_plan(1, authentication)
         };
-        let report = registrations::run(&storm)
-            .await
-            .expect("the load test runs");
+        let report = registrations::run(&storm).await.expect("the load test runs");
         // Print the registration rate. `docs/benchmarks.md` lists the rates of both methods on an
         // idle machine.
         println!("{report}");
         assert!(report.is_success(), "{report}");
-        assert_eq!(
-            report.registrations.latencies.len(),
-            STORM_MEMBER_COUNT,
-            "{report}"
-        );
+        assert_eq!(report.registrations.latencies.len(), STORM_MEMBER_COUNT, "{report}");
         assert_eq!(report.listed, STORM_MEMBER_COUNT, "{report}");
     }
 }

@@ -61,9 +61,7 @@ impl Agent {
         }
         let relay = self.relay.get_or_insert_with(|| {
             let mut relay = Relay::default();
-            self.journal
-                .iter()
-                .for_each(|saved| relay.restore(saved.clone(), cx.now));
+            self.journal.iter().for_each(|saved| relay.restore(saved.clone(), cx.now));
             relay
         });
         let (subscription, publication) = stream::open(None, cx.now);
@@ -98,9 +96,7 @@ impl World {
         if agent.operator.is_none() && agent.next_connect <= cx.now {
             agent.next_connect = cx.after(0.1, 2.0);
             agent.operator = self.operator.subscribe(
-                Subscriber::Agent {
-                    node: format!("node-{index}"),
-                },
+                Subscriber::Agent { node: format!("node-{index}") },
                 &node.link,
                 cx,
             );
@@ -119,10 +115,7 @@ impl World {
         agent.members.retain(|id, stream| {
             let requests = stream.receive(cx.now);
             let is_open = requests.is_some();
-            requests
-                .into_iter()
-                .flatten()
-                .for_each(|request| relay.handle_request(*id, request));
+            requests.into_iter().flatten().for_each(|request| relay.handle_request(*id, request));
             if !is_open {
                 relay.unsubscribe(*id);
             }
@@ -138,24 +131,13 @@ impl World {
             && cx.chance(0.8)
         {
             let objects = || cx.api.objects.values();
-            let plain = self
-                .namespaces
-                .iter()
-                .filter(|namespace| !namespace.is_injected);
+            let plain = self.namespaces.iter().filter(|namespace| !namespace.is_injected);
             let catalog = ServiceCatalog::new(
                 objects().filter_map(|object| {
-                    if let Object::Service(service) = object {
-                        Some(&**service)
-                    } else {
-                        None
-                    }
+                    if let Object::Service(service) = object { Some(&**service) } else { None }
                 }),
                 objects().filter_map(|object| {
-                    if let Object::EndpointSlice(slice) = object {
-                        Some(&**slice)
-                    } else {
-                        None
-                    }
+                    if let Object::EndpointSlice(slice) = object { Some(&**slice) } else { None }
                 }),
                 &BTreeSet::from_iter(plain.map(|namespace| namespace.name.to_owned())),
             );
@@ -163,15 +145,12 @@ impl World {
         }
         for output in relay.take_outputs() {
             match output {
-                RelayOutput::Member(id, line) => agent
-                    .members
-                    .get(&id)
-                    .into_iter()
-                    .for_each(|stream| stream.send(line.clone())),
-                RelayOutput::Operator(request) => agent
-                    .operator
-                    .iter()
-                    .for_each(|stream| stream.send(request.clone())),
+                RelayOutput::Member(id, line) => {
+                    agent.members.get(&id).into_iter().for_each(|stream| stream.send(line.clone()))
+                }
+                RelayOutput::Operator(request) => {
+                    agent.operator.iter().for_each(|stream| stream.send(request.clone()))
+                }
             }
         }
         if agent.members.is_empty() {
@@ -187,30 +166,19 @@ impl World {
         let view = index.view(cx.clock());
         let name = format!("node-{node}");
         let mut pods = Vec::from_iter(
-            self.pods
-                .iter_mut()
-                .filter(|pod| pod.node == node && pod.has_network()),
+            self.pods.iter_mut().filter(|pod| pod.node == node && pod.has_network()),
         );
         let running = Vec::from_iter(
-            pods.iter()
-                .filter(|pod| pod.kind == Kind::OnNode)
-                .map(|pod| pod.name.clone()),
+            pods.iter().filter(|pod| pod.kind == Kind::OnNode).map(|pod| pod.name.clone()),
         );
         let (joining, unknown) = compare_members(&view, &name, &running);
         for pod in &mut pods {
-            let current = || {
-                cx.api
-                    .pod(&pod.name.namespace, &pod.name.name)
-                    .filter(|_| cx.is_api_up())
-            };
+            let current =
+                || cx.api.pod(&pod.name.namespace, &pod.name.name).filter(|_| cx.is_api_up());
             if joining.contains(&pod.name)
                 && let Some(current) = current()
-                && let members = Vec::from_iter(
-                    cx.api
-                        .group_member(&pod.name.namespace)
-                        .cloned()
-                        .map(Arc::new),
-                )
+                && let members =
+                    Vec::from_iter(cx.api.group_member(&pod.name.namespace).cloned().map(Arc::new))
                 && let Some(joining) = confirm_joining(&pod.name, current.clone(), &members)
             {
                 pod.kind = Kind::OnNode;

@@ -51,8 +51,7 @@ impl Api {
     }
 
     pub(crate) fn get(&self, kind: ObjectKind, namespace: &str, name: &str) -> Option<&Object> {
-        self.objects
-            .get(&(kind, namespace.to_owned(), name.to_owned()))
+        self.objects.get(&(kind, namespace.to_owned(), name.to_owned()))
     }
 
     pub(crate) fn pod(&self, namespace: &str, name: &str) -> Option<&Pod> {
@@ -63,12 +62,10 @@ impl Api {
     }
 
     pub(crate) fn pods(&self, namespace: &str) -> impl Iterator<Item = &Pod> {
-        self.objects
-            .iter()
-            .filter_map(move |((_, other, _), object)| match object {
-                Object::Pod(pod) if other == namespace => Some(&**pod),
-                _ => None,
-            })
+        self.objects.iter().filter_map(move |((_, other, _), object)| match object {
+            Object::Pod(pod) if other == namespace => Some(&**pod),
+            _ => None,
+        })
     }
 
     pub(crate) fn group_member(&self, namespace: &str) -> Option<&GroupMember> {

@@ -26,10 +26,8 @@ impl Kernel {
         peer: IpAddr,
         now: Instant,
     ) {
-        let flow = CountedFlow {
-            peer: Some(peer),
-            ..CountedFlow::new(treatment, direction, 6, PORT)
-        };
+        let flow =
+            CountedFlow { peer: Some(peer), ..CountedFlow::new(treatment, direction, 6, PORT) };
         if self.rules.is_some() {
             let (bytes, last) = self.counters.entry(flow).or_insert((0, now));
             (*bytes, *last) = (*bytes + 100, now);
@@ -39,25 +37,17 @@ impl Kernel {
 
 impl Member {
     pub(crate) fn send_counts(&mut self, kernel: &Kernel, is_last: bool, now: Instant) {
-        let counters = kernel
-            .counters
-            .iter()
-            .map(|(flow, (bytes, last))| FlowCounter {
-                kind: CounterKind::Classified,
-                flow: flow.clone(),
-                bytes: *bytes,
-                idle_seconds: (now - *last).as_secs() as u32,
-            });
+        let counters = kernel.counters.iter().map(|(flow, (bytes, last))| FlowCounter {
+            kind: CounterKind::Classified,
+            flow: flow.clone(),
+            bytes: *bytes,
+            idle_seconds: (now - *last).as_secs() as u32,
+        });
         let explain = |flow: &mut CountedFlow| {
             flow.peer_is_member = flow.treatment == Treatment::Exception
                 && (flow.peer).is_some_and(|peer| self.feed.step_with(peer).is_some());
         };
-        (self.meter).record(
-            counters.collect(),
-            self.has_inherited_counters,
-            now,
-            explain,
-        );
+        (self.meter).record(counters.collect(), self.has_inherited_counters, now, explain);
         if is_last {
             self.meter.finish();
         }
@@ -78,18 +68,10 @@ const HEALTHY: [Situation; 4] = [
     ("a pod ends, as a Job does", World::replace_pod, Answer::Yes),
     ("a member restarts", World::crash_member, Answer::Yes),
     ("the leader changes", World::hang_leader, Answer::Yes),
-    (
-        "a member is silent for a while",
-        World::silence_member,
-        Answer::Yes,
-    ),
+    ("a member is silent for a while", World::silence_member, Answer::Yes),
 ];
 const UNHEALTHY: [Situation; 3] = [
-    (
-        "an exception applies between members",
-        World::use_exception,
-        Answer::No,
-    ),
+    ("an exception applies between members", World::use_exception, Answer::No),
     ("a pod is left out", World::leave_pod_out, Answer::No),
     ("a pod is killed", World::kill_pod, Answer::Unknown),
 ];
@@ -162,11 +144,9 @@ impl World {
             let period = since.0.as_second() + 1..until.0.as_second() - MAX_DELAY_SECONDS;
             let earlier =
                 (self.plaintext_in_scope).partition_point(|(.., time)| *time < period.start);
-            let found = self.plaintext_in_scope[earlier..]
-                .iter()
-                .find(|(own, _, time)| {
-                    self.pods[*own].namespace == namespace && period.contains(time)
-                });
+            let found = self.plaintext_in_scope[earlier..].iter().find(|(own, _, time)| {
+                self.pods[*own].namespace == namespace && period.contains(time)
+            });
             if let Some((own, peer, time)) = found {
                 let [own, peer] = [own, peer].map(|pod| &self.pods[*pod].name.name);
                 let age = self.cx.clock().seconds() - time;

@@ -16,9 +16,7 @@ const FAULTS: [Fault; 15] = [
     ("a pod is deleted", World::replace_pod),
     ("a watch lags", World::stall_watch),
     ("an operator replica stops", |world, _| {
-        world
-            .operator
-            .stop_replica(world.cx.rng.usize(..2), false, &mut world.cx)
+        world.operator.stop_replica(world.cx.rng.usize(..2), false, &mut world.cx)
     }),
     ("the leader hangs", World::hang_leader),
     ("the API server stops", World::stop_api_server),
@@ -26,22 +24,14 @@ const FAULTS: [Fault; 15] = [
         world.endpoints.stalled_until = world.cx.after(5.0, 90.0)
     }),
     ("a kubelet stops", World::stop_kubelet),
-    (
-        "a node is cut off from the control plane",
-        World::cut_off_node,
-    ),
+    ("a node is cut off from the control plane", World::cut_off_node),
     ("a node dies", World::kill_node),
     ("a member crashes", World::crash_member),
     ("a member's event loop stalls", World::stall_member),
     ("an agent's worker crashes", |world, pod| {
-        world.nodes[world.pods[pod].node]
-            .agent
-            .stop_worker(world.cx.after(0.5, 5.0))
+        world.nodes[world.pods[pod].node].agent.stop_worker(world.cx.after(0.5, 5.0))
     }),
-    (
-        "the rules are deleted and applied again",
-        World::delete_rules,
-    ),
+    ("the rules are deleted and applied again", World::delete_rules),
     ("an agent crashes", World::crash_agent),
     ("the key servers replace all keys", |world, _| {
         world.cx.keys_activate_at = world.cx.after(20.0, 40.0)
@@ -83,22 +73,14 @@ impl Schedule {
         let (name, fault) = self.faults[world.cx.rng.usize(..self.faults.len())];
         world.cx.record(
             name,
-            format_args!(
-                "({} on node {})",
-                world.pods[pod].name.name, world.pods[pod].node
-            ),
+            format_args!("({} on node {})", world.pods[pod].name.name, world.pods[pod].node),
         );
         fault(world, pod);
         // Faults often come together, and in the same place.
         self.target = world.cx.chance(0.4).then_some(pod);
-        self.next = world.cx.after(
-            0.0,
-            if self.target.is_some() {
-                5.0
-            } else {
-                self.max_interval_seconds
-            },
-        );
+        self.next = world
+            .cx
+            .after(0.0, if self.target.is_some() { 5.0 } else { self.max_interval_seconds });
     }
 }
 
@@ -129,11 +111,7 @@ impl World {
     }
 
     fn delete_rules(&mut self, _: usize) {
-        let rules = self
-            .cx
-            .api
-            .get(ObjectKind::Association, SYSTEM, GROUP)
-            .cloned();
+        let rules = self.cx.api.get(ObjectKind::Association, SYSTEM, GROUP).cloned();
         if let Some(rules) = rules.filter(|_| self.cx.is_api_up()) {
             self.cx.api.delete(ObjectKind::Association, SYSTEM, GROUP);
             self.deleted_rules = Some((rules, self.cx.after(1.0, 90.0)));
@@ -150,10 +128,8 @@ impl World {
         let until = self.cx.api.down_until.max(self.cx.after(3.0, 45.0));
         self.cx.api.down_until = until;
         // The controllers come back later than the server.
-        self.endpoints.stalled_until = self
-            .endpoints
-            .stalled_until
-            .max(until + (self.cx.after(0.0, 60.0) - self.cx.now));
+        self.endpoints.stalled_until =
+            self.endpoints.stalled_until.max(until + (self.cx.after(0.0, 60.0) - self.cx.now));
         if let Some(replica) = self
             .operator
             .leader
@@ -174,10 +150,7 @@ impl World {
         let link = &self.nodes[self.pods[pod].node].link;
         let max_seconds = if self.cx.rng.bool() { 20.0 } else { 150.0 };
         link.set(link.get().max(self.cx.after(1.0, max_seconds)));
-        self.cx.trace(format_args!(
-            "until {:.2?}",
-            link.get() - self.cx.started_at
-        ));
+        self.cx.trace(format_args!("until {:.2?}", link.get() - self.cx.started_at));
     }
 
     fn kill_node(&mut self, pod: usize) {
@@ -186,14 +159,9 @@ impl World {
             return;
         }
         let node = &mut self.nodes[index];
-        node.link
-            .set(node.link.get().max(self.cx.after(30.0, 150.0)));
+        node.link.set(node.link.get().max(self.cx.after(30.0, 150.0)));
         node.agent.stop_worker(node.link.get());
-        for pod in self
-            .pods
-            .iter_mut()
-            .filter(|pod| pod.node == index && pod.has_network())
-        {
+        for pod in self.pods.iter_mut().filter(|pod| pod.node == index && pod.has_network()) {
             pod.set_phase(Phase::Stopped, &self.cx);
         }
     }
@@ -210,14 +178,10 @@ impl World {
         };
         pod.down_since.get_or_insert(self.cx.now);
         pod.start_member(at.max(paused_until), &mut self.cx);
-        if let Some(replica) = self
-            .operator
-            .leading()
-            .filter(|_| self.nodes[pod.node].is_connected(self.cx.now))
+        if let Some(replica) =
+            self.operator.leading().filter(|_| self.nodes[pod.node].is_connected(self.cx.now))
         {
-            replica
-                .index
-                .record_exit(&pod.name, self.cx.now, self.cx.now);
+            replica.index.record_exit(&pod.name, self.cx.now, self.cx.now);
         }
     }
 

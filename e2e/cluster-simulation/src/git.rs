@@ -30,10 +30,7 @@ impl World {
             group.metadata.deletion_timestamp = Some(self.cx.clock().time());
             self.cx.record("the group is deleted", "");
             self.cx.api.put(Object::Group(Box::new(group)));
-            self.deleted_group = Some(DeletedGroup {
-                manifest,
-                apply_at: None,
-            });
+            self.deleted_group = Some(DeletedGroup { manifest, apply_at: None });
         }
         for index in 0..self.namespaces.len() {
             if self.namespaces[index].state == State::Protected && self.cx.chance(0.8) {
@@ -44,10 +41,7 @@ impl World {
 
     /// Applies the group again some time after it has gone. GroupMembers and pods may come first.
     pub(crate) fn apply_deleted_group(&mut self) {
-        let Some(deleted) = self
-            .deleted_group
-            .as_mut()
-            .filter(|_| self.cx.api.group().is_none())
+        let Some(deleted) = self.deleted_group.as_mut().filter(|_| self.cx.api.group().is_none())
         else {
             return;
         };
@@ -59,10 +53,7 @@ impl World {
             Some(at) if at <= self.cx.now => {
                 let mut group = deleted.manifest.clone();
                 group.metadata.uid = Some(self.cx.new_id().to_string());
-                group
-                    .status
-                    .iter_mut()
-                    .for_each(|status| status.admissions = Some(Vec::new()));
+                group.status.iter_mut().for_each(|status| status.admissions = Some(Vec::new()));
                 self.cx.record("the group is applied again", "");
                 self.cx.api.put(Object::Group(Box::new(group)));
                 self.deleted_group = None;
@@ -75,11 +66,8 @@ impl World {
         for index in self.list_running() {
             let pod = &self.pods[index];
             let namespace = self.namespaces[pod.namespace].name;
-            let migration = self
-                .cx
-                .api
-                .group_member(namespace)
-                .and_then(|member| member.migration());
+            let migration =
+                self.cx.api.group_member(namespace).and_then(|member| member.migration());
             if pod.is_member_ready(self.cx.now)
                 && !pod.is_abandoned
                 && migration.is_some_and(|status| status.step > MigrationStep::InboundOnly)
@@ -94,8 +82,7 @@ impl World {
 
     /// Applies the namespace, and later its GroupMember. Pods may be created in between.
     pub(crate) fn start_applying(&mut self, index: usize) {
-        self.cx
-            .record("a commit is applied", self.namespaces[index].name);
+        self.cx.record("a commit is applied", self.namespaces[index].name);
         self.label_namespace(index, true);
         if self.cx.chance(0.5) {
             self.delete_all_pods(index);
@@ -130,9 +117,7 @@ impl World {
 
     pub(crate) fn delete_group_member(&mut self, index: usize) {
         let now = self.cx.clock().time();
-        self.cx
-            .api
-            .delete_group_member(self.namespaces[index].name, now);
+        self.cx.api.delete_group_member(self.namespaces[index].name, now);
         self.set_state(index, State::Reverting, 3.0);
     }
 
@@ -166,16 +151,10 @@ impl World {
     }
 
     pub(crate) fn check_pruned_pods(&mut self) {
-        for pod in self
-            .pods
-            .iter()
-            .filter(|pod| pod.has_network() && !pod.is_abandoned)
-        {
+        for pod in self.pods.iter().filter(|pod| pod.has_network() && !pod.is_abandoned) {
             let namespace = &self.namespaces[pod.namespace];
             let member = self.cx.api.group_member(namespace.name);
-            let step = member
-                .and_then(|member| member.migration())
-                .map(|status| status.step);
+            let step = member.and_then(|member| member.migration()).map(|status| status.step);
             if namespace.is_pruned && step.is_some_and(|step| step < MigrationStep::Bidirectional) {
                 self.cx.fail(
                     Invariant::OnlyTheUserTurnsEncryptionOff,

@@ -54,11 +54,8 @@ pub enum Invariant {
 impl World {
     pub(crate) fn check_steps(&mut self) {
         for namespace in &self.namespaces {
-            let migration = self
-                .cx
-                .api
-                .group_member(namespace.name)
-                .and_then(GroupMember::migration);
+            let migration =
+                self.cx.api.group_member(namespace.name).and_then(GroupMember::migration);
             if namespace.state == State::Protected
                 && migration.is_some_and(|migration| migration.step < Bidirectional)
             {
@@ -74,10 +71,7 @@ impl World {
                 && !pod.kernel.has_been_ready
                 && !pod.is_abandoned
         }) {
-            if pod
-                .kernel
-                .enforced()
-                .is_some_and(|rules| rules.step > InboundOnly)
+            if pod.kernel.enforced().is_some_and(|rules| rules.step > InboundOnly)
                 && !pod.has_keys(self.cx.now)
             {
                 self.cx.fail(
@@ -100,13 +94,8 @@ impl World {
         if !(self.cx.has_pair_keys && is_confirmed && is_connected) || has_left {
             return;
         }
-        self.cx
-            .record("a pod starts with pair keys", &self.pods[new].name.name);
-        for index in self
-            .list_running()
-            .into_iter()
-            .filter(|index| *index != new)
-        {
+        self.cx.record("a pod starts with pair keys", &self.pods[new].name.name);
+        for index in self.list_running().into_iter().filter(|index| *index != new) {
             let pod = &self.pods[index];
             if self.is_migrated(pod.namespace)
                 && pod.is_member_ready(self.cx.now)
@@ -115,10 +104,7 @@ impl World {
             {
                 self.cx.fail(
                     Invariant::KeysPrecedeTraffic,
-                    format!(
-                        "{} lacks the key of {}",
-                        pod.name.name, self.pods[new].name.name
-                    ),
+                    format!("{} lacks the key of {}", pod.name.name, self.pods[new].name.name),
                 );
             }
         }
@@ -131,10 +117,7 @@ impl World {
     /// Returns whether no fault between the pod's member and the control plane has just ended.
     pub(crate) fn has_fresh_feed(&self, pod: &Pod) -> bool {
         let node = &self.nodes[pod.node];
-        let member = pod
-            .member
-            .as_ref()
-            .filter(|member| member.has_policy && member.has_joined);
+        let member = pod.member.as_ref().filter(|member| member.has_policy && member.has_joined);
         member.is_some_and(|member| self.is_past(member.paused_until))
             && self.is_past(node.link.get())
             && self.is_past(node.agent.worker_down_until)
@@ -145,8 +128,7 @@ impl World {
         self.operator.leader.as_ref().is_some_and(|leader| {
             let replica = self.operator.replicas[leader.replica].as_ref();
             // Members follow a leader that hangs until their streams time out.
-            self.cx
-                .has_passed(leader.elected_at, PROPAGATION_SECONDS + 5)
+            self.cx.has_passed(leader.elected_at, PROPAGATION_SECONDS + 5)
                 && replica.is_some_and(|replica| self.is_past(replica.stalled_until()))
                 && self.is_past(self.cx.api.down_until)
         })
@@ -161,10 +143,7 @@ impl World {
                 if self.has_fresh_feed(&self.pods[client])
                     && let Some((invariant, problem)) = self.find_service_problem(client, namespace)
                 {
-                    self.cx.fail(
-                        invariant,
-                        format!("{} {problem}", self.pods[client].name.name),
-                    );
+                    self.cx.fail(invariant, format!("{} {problem}", self.pods[client].name.name));
                 }
             }
         }
@@ -182,12 +161,7 @@ impl World {
             let gone = slots.iter().find(|slot| is_gone(slot.ip()))?;
             return (self.pods[client].kind == Kind::OnNode
                 && self.is_past(self.operator.last_led))
-            .then(|| {
-                (
-                    Invariant::EndpointsFollowWithoutTheOperator,
-                    format!("still uses {gone}"),
-                )
-            });
+            .then(|| (Invariant::EndpointsFollowWithoutTheOperator, format!("still uses {gone}")));
         }
         // The delayed heartbeats of a leader that now hangs restart the stream's timeout.
         let reconnected = self.nodes[self.pods[client].node].link.get();
@@ -215,11 +189,7 @@ impl World {
                 && node.marks_pods_at.is_none_or(|at| self.cx.now < at)
                 && self.is_past(node.ready_since)
         };
-        let pod = self
-            .pods
-            .iter()
-            .filter(|_| is_current && slots.is_empty())
-            .find(would_serve)?;
+        let pod = self.pods.iter().filter(|_| is_current && slots.is_empty()).find(would_serve)?;
         Some((
             Invariant::ServicesKeepTheirEndpoints,
             format!("has no endpoint, although {} works", pod.name.name),
@@ -245,10 +215,7 @@ impl World {
         let addresses = BTreeSet::from_iter(members.iter().map(|index| self.pods[*index].address));
         for &index in &members {
             let pod = &self.pods[index];
-            let state = pod
-                .member
-                .as_ref()
-                .and_then(|member| member.feed.group_state(GROUP_ID));
+            let state = pod.member.as_ref().and_then(|member| member.feed.group_state(GROUP_ID));
             if !state.is_some_and(|state| {
                 !state.is_stale
                     && &state.members - &BTreeSet::from_iter(state.steps.keys().copied())
@@ -260,9 +227,8 @@ impl World {
                     state.map(|state| (&state.members, &state.steps))
                 ));
             }
-            if let Some(peer) = members
-                .iter()
-                .find(|peer| **peer != index && !self.can_decrypt(index, **peer))
+            if let Some(peer) =
+                members.iter().find(|peer| **peer != index && !self.can_decrypt(index, **peer))
             {
                 return Some(format!(
                     "{} cannot reach {}",

@@ -99,18 +99,12 @@ impl Kernel {
     pub(crate) fn remove_rules(&mut self) {
         let mut connections = std::mem::take(&mut self.connections);
         // `unprotect` has then skipped the member, which never saw the step `InboundOnly`.
-        let was_skipped = self
-            .rules
-            .as_ref()
-            .is_some_and(|rules| rules.step > InboundOnly);
+        let was_skipped = self.rules.as_ref().is_some_and(|rules| rules.step > InboundOnly);
         for connection in &mut connections {
             connection.is_marked_encrypted = false;
             connection.history.is_protected &= !was_skipped;
         }
-        *self = Self {
-            connections,
-            ..Self::default()
-        };
+        *self = Self { connections, ..Self::default() };
     }
 
     pub(crate) fn read_inherited(&self) -> Option<Inherited> {
@@ -221,10 +215,8 @@ impl Kernel {
             return;
         };
         let is_inbound_only = |address: &IpAddr| {
-            let held_back = state
-                .held_back
-                .get(&settings.namespace)
-                .and_then(|steps| steps.get(address));
+            let held_back =
+                state.held_back.get(&settings.namespace).and_then(|steps| steps.get(address));
             [state.steps.get(address), held_back].contains(&Some(&InboundOnly))
         };
         for Connection { pair, history, .. } in &mut self.connections {

@@ -88,35 +88,29 @@ impl Pod {
         }
         let now = cx.clock().time();
         let is_running = self.phase == Phase::Running;
-        cx.api
-            .update_pod(&self.name.namespace, &self.name.name, |pod| {
-                set_condition(
-                    pod,
-                    "PodReadyToStartContainers",
-                    self.has_network(),
-                    now.clone(),
-                );
-                set_condition(
-                    pod,
-                    "Ready",
-                    is_running && is_sidecar_ready && is_gate_open,
-                    now.clone(),
-                );
-                let status = pod.status.get_or_insert_default();
-                status.start_time.get_or_insert(now);
-                status.pod_ip = Some(self.address.to_string());
-                let phase = match self.phase {
-                    Phase::Scheduled | Phase::HasNetwork => "Pending",
-                    Phase::Running => "Running",
-                    Phase::Stopped => "Failed",
-                };
-                status.phase = Some(phase.to_owned());
-                status.container_statuses = parse(json!([{ "name": "web", "ready": is_running }]));
-                if self.kind == Kind::Sidecar {
-                    status.init_container_statuses =
-                        parse(json!([{ "name": crds::pod::CONTAINER, "ready": is_sidecar_ready }]));
-                }
-            });
+        cx.api.update_pod(&self.name.namespace, &self.name.name, |pod| {
+            set_condition(pod, "PodReadyToStartContainers", self.has_network(), now.clone());
+            set_condition(
+                pod,
+                "Ready",
+                is_running && is_sidecar_ready && is_gate_open,
+                now.clone(),
+            );
+            let status = pod.status.get_or_insert_default();
+            status.start_time.get_or_insert(now);
+            status.pod_ip = Some(self.address.to_string());
+            let phase = match self.phase {
+                Phase::Scheduled | Phase::HasNetwork => "Pending",
+                Phase::Running => "Running",
+                Phase::Stopped => "Failed",
+            };
+            status.phase = Some(phase.to_owned());
+            status.container_statuses = parse(json!([{ "name": "web", "ready": is_running }]));
+            if self.kind == Kind::Sidecar {
+                status.init_container_statuses =
+                    parse(json!([{ "name": crds::pod::CONTAINER, "ready": is_sidecar_ready }]));
+            }
+        });
     }
 }
 
@@ -131,9 +125,7 @@ impl World {
             node.last_heartbeat = now;
             if node.marks_pods_at.take().is_some() {
                 node.ready_since = now;
-                self.cx
-                    .api
-                    .put(manifests::node(index, true, &self.cx.clock().time()));
+                self.cx.api.put(manifests::node(index, true, &self.cx.clock().time()));
                 (self.pods.iter_mut().filter(|pod| pod.node == index))
                     .for_each(|pod| pod.reported = None);
             }
@@ -142,12 +134,7 @@ impl World {
                 self.cx.api.put(manifests::agent(index, is_running));
             }
             for pod in 0..self.pods.len() {
-                let Pod {
-                    node,
-                    has_object,
-                    next_sync,
-                    ..
-                } = self.pods[pod];
+                let Pod { node, has_object, next_sync, .. } = self.pods[pod];
                 if node == index && has_object && next_sync <= now {
                     self.pods[pod].next_sync = self.cx.after(0.25, 2.0);
                     self.sync_pod(pod);
@@ -160,9 +147,7 @@ impl World {
         let cx = &mut self.cx;
         let node = self.pods[index].node;
         let is_free = |address: &IpAddr| {
-            self.pods
-                .iter()
-                .all(|pod| !pod.has_network() || pod.address != *address)
+            self.pods.iter().all(|pod| !pod.has_network() || pod.address != *address)
         };
         let free = Vec::from_iter(
             (1..=ADDRESSES_PER_NODE)
@@ -175,10 +160,7 @@ impl World {
             .pod(&pod.name.namespace, &pod.name.name)
             .expect("only the kubelet removes a pod");
         let is_deleted = object.metadata.deletion_timestamp.is_some();
-        let has_gate = object
-            .spec
-            .iter()
-            .any(|spec| spec.readiness_gates.is_some());
+        let has_gate = object.spec.iter().any(|spec| spec.readiness_gates.is_some());
         let is_gate_open = !has_gate || is_true(object, READINESS_GATE);
         let kind = match uses_node_agent(object) {
             true => Kind::OnNode,
@@ -191,9 +173,7 @@ impl World {
         match pod.phase {
             Phase::Stopped => {
                 pod.has_object = false;
-                return cx
-                    .api
-                    .delete(ObjectKind::Pod, &pod.name.namespace, &pod.name.name);
+                return cx.api.delete(ObjectKind::Pod, &pod.name.namespace, &pod.name.name);
             }
             _ if pod.stops_at.is_some_and(|at| at <= cx.now) => {
                 pod.write_status(is_gate_open, cx);
@@ -208,10 +188,8 @@ impl World {
                 pod.address = address;
                 pod.kind = kind;
                 pod.set_phase(Phase::HasNetwork, cx);
-                let earlier = self
-                    .pods
-                    .iter_mut()
-                    .filter(|pod| pod.address == address && !pod.has_network());
+                let earlier =
+                    self.pods.iter_mut().filter(|pod| pod.address == address && !pod.has_network());
                 earlier.for_each(|pod| pod.has_lost_address = true);
                 // The status follows with the next sync.
                 return;
@@ -238,19 +216,11 @@ impl World {
     }
 
     pub(crate) fn record_exceptions(&mut self) {
-        let has_empty_migration = self
-            .namespaces
-            .iter()
-            .enumerate()
-            .any(|(index, namespace)| {
-                namespace.state == State::Protecting
-                    && self.is_migrated(index)
-                    && self
-                        .cx
-                        .api
-                        .pods(namespace.name)
-                        .all(|pod| pod_ip_addresses(pod).is_empty())
-            });
+        let has_empty_migration = self.namespaces.iter().enumerate().any(|(index, namespace)| {
+            namespace.state == State::Protecting
+                && self.is_migrated(index)
+                && self.cx.api.pods(namespace.name).all(|pod| pod_ip_addresses(pod).is_empty())
+        });
         for index in 0..self.pods.len() {
             if !self.pods[index].has_object {
                 continue;
@@ -278,21 +248,19 @@ impl World {
         for (index, node) in self.nodes.iter_mut().enumerate().take(NODES) {
             if node.marks_pods_at.is_none() && cx.has_passed(node.last_heartbeat, 20) {
                 node.marks_pods_at = Some(cx.after(0.0, 18.0));
-                cx.api
-                    .put(manifests::node(index, false, &cx.clock().time()));
+                cx.api.put(manifests::node(index, false, &cx.clock().time()));
                 cx.record("a node becomes unready", index);
             }
             if node.marks_pods_at.is_some_and(|at| at <= cx.now) {
                 let now = cx.clock().time();
                 let evicts = cx.has_passed(node.last_heartbeat, 100);
                 for pod in self.pods.iter().filter(|pod| pod.node == index) {
-                    cx.api
-                        .update_pod(&pod.name.namespace, &pod.name.name, |pod| {
-                            set_condition(pod, "Ready", false, now.clone());
-                            if evicts {
-                                pod.metadata.deletion_timestamp.get_or_insert(now.clone());
-                            }
-                        });
+                    cx.api.update_pod(&pod.name.namespace, &pod.name.name, |pod| {
+                        set_condition(pod, "Ready", false, now.clone());
+                        if evicts {
+                            pod.metadata.deletion_timestamp.get_or_insert(now.clone());
+                        }
+                    });
                 }
             }
         }
@@ -301,10 +269,8 @@ impl World {
     fn create_replica(&mut self, index: usize) {
         let namespace = &self.namespaces[index];
         let cx = &mut self.cx;
-        let active = cx
-            .api
-            .pods(namespace.name)
-            .filter(|pod| pod.metadata.deletion_timestamp.is_none());
+        let active =
+            cx.api.pods(namespace.name).filter(|pod| pod.metadata.deletion_timestamp.is_none());
         let ready =
             Vec::from_iter((0..NODES).filter(|node| self.nodes[*node].marks_pods_at.is_none()));
         if active.count() >= namespace.replicas || namespace.is_pruned {
@@ -348,35 +314,29 @@ impl World {
         let name = self.namespaces[index].name;
         let published = self.endpoints.published.entry(index).or_default();
         if self.cx.now >= self.endpoints.stalled_until && self.namespaces[index].replicas > 0 {
-            let active = self
-                .cx
-                .api
-                .pods(name)
-                .filter(|pod| pod.metadata.deletion_timestamp.is_none());
+            let active =
+                self.cx.api.pods(name).filter(|pod| pod.metadata.deletion_timestamp.is_none());
             let endpoints =
                 Vec::from_iter(active.filter_map(|pod| {
                     Some((*pod_ip_addresses(pod).first()?, is_true(pod, "Ready")))
                 }));
             if *published != endpoints {
-                self.cx
-                    .trace(format_args!("the Service of {name} has {endpoints:?}"));
+                self.cx.trace(format_args!("the Service of {name} has {endpoints:?}"));
                 self.cx.api.put(manifests::endpoint_slice(name, &endpoints));
                 for pod in self
                     .pods
                     .iter_mut()
                     .filter(|pod| pod.namespace == index && pod.phase == Phase::Running)
                 {
-                    pod.serves_since = pod.serves_since.or(endpoints
-                        .contains(&(pod.address, true))
-                        .then_some(self.cx.now));
+                    pod.serves_since = pod
+                        .serves_since
+                        .or(endpoints.contains(&(pod.address, true)).then_some(self.cx.now));
                 }
                 *published = endpoints;
             }
         }
         for (address, _) in published {
-            self.endpoints
-                .last_listed
-                .insert((index, *address), self.cx.now);
+            self.endpoints.last_listed.insert((index, *address), self.cx.now);
         }
     }
 }

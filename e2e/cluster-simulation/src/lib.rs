@@ -201,10 +201,7 @@ impl Context {
     }
 
     fn clock(&self) -> Now {
-        Now {
-            instant: self.now,
-            since_epoch: Duration::from_secs(1_800_000_000) + self.elapsed(),
-        }
+        Now { instant: self.now, since_epoch: Duration::from_secs(1_800_000_000) + self.elapsed() }
     }
 
     fn is_api_up(&self) -> bool {
@@ -242,10 +239,6 @@ impl Context {
 
     fn fail(&mut self, invariant: Invariant, detail: String) {
         let at = self.elapsed();
-        self.violation.get_or_insert(Violation {
-            at,
-            invariant,
-            detail,
-        });
+        self.violation.get_or_insert(Violation { at, invariant, detail });
     }
 }

@@ -30,10 +30,7 @@ const FAULTS_END: u64 = 600;
 const RECOVERY_LIMIT: u64 = 240;
 /// Seconds after which an operator reports a cut. A follower's state is never older than this.
 const CONTACT_TIMEOUT: usize = 10;
-const GROUP_KEY: GroupKey<'static> = GroupKey {
-    namespace: SYSTEM,
-    name: GROUP,
-};
+const GROUP_KEY: GroupKey<'static> = GroupKey { namespace: SYSTEM, name: GROUP };
 
 #[derive(Default)]
 struct Member {
@@ -65,10 +62,7 @@ fn networks(site: usize) -> Vec<Cidr> {
 
 impl Site {
     fn new(number: usize, cx: &Context) -> Self {
-        let mut index = Index::new(Options {
-            namespace: SYSTEM.to_owned(),
-            ..Options::default()
-        });
+        let mut index = Index::new(Options { namespace: SYSTEM.to_owned(), ..Options::default() });
         let created = cx.clock().time();
         let [Object::Group(mut group), association, _] = manifests::group(5, true) else {
             unreachable!("the group comes first");
@@ -91,9 +85,7 @@ impl Site {
             let name = link::name_group(NAMES[number], other);
             let mut metadata = json!({ "namespace": SYSTEM, "name": name, "uid": name });
             let spec = json!({ "groupID": 9, "keyServers": {} });
-            objects.push(Object::Group(parse(
-                json!({ "metadata": metadata, "spec": spec }),
-            )));
+            objects.push(Object::Group(parse(json!({ "metadata": metadata, "spec": spec }))));
             metadata["labels"] = json!(labels::for_key_server_pods(&name));
             metadata["labels"][labels::ROLE_LABEL] = json!(labels::ROLE_KEY_SERVER);
             let status =
@@ -131,10 +123,7 @@ impl Site {
     }
 
     fn subscribe(&mut self, id: u64, cx: &Context) {
-        let subscriber = Subscriber::Sidecar {
-            uid: id.to_string(),
-            namespace: SYSTEM.to_owned(),
-        };
+        let subscriber = Subscriber::Sidecar { uid: id.to_string(), namespace: SYSTEM.to_owned() };
         (self.feeds).subscribe(id, GROUP_KEY.to_string(), subscriber, false, cx.now);
         (self.feeds).handle_request(id, Request::Join(JoinRequest::default()), cx.now);
     }
@@ -203,8 +192,7 @@ impl Site {
             self.index.set_contact(&name, contact.clone());
             certificates.key_servers.push((name, own.to_owned()));
         }
-        self.index
-            .apply(Object::Group(Box::new(self.group.clone())), cx.now);
+        self.index.apply(Object::Group(Box::new(self.group.clone())), cx.now);
         let (view, topic) = (self.index.view(cx.clock()), self.feeds.topic(GROUP_KEY));
         let links = advance(&view, topic, &self.group, &certificates);
         self.group.status.get_or_insert_default().links = links;
@@ -224,11 +212,8 @@ impl Site {
             }
             Some(state) => {
                 self.silence[other] = 0;
-                self.contacts[other] = Some(Contact {
-                    state,
-                    is_routed: Some(true),
-                    ..Contact::default()
-                });
+                self.contacts[other] =
+                    Some(Contact { state, is_routed: Some(true), ..Contact::default() });
             }
             None if self.silence[other] > CONTACT_TIMEOUT => {
                 self.contacts[other].get_or_insert_default().failure = Some("cut".to_owned());
@@ -280,18 +265,12 @@ pub fn run_links(seed: u64, is_traced: bool) -> Result<Coverage, Violation> {
 impl World {
     fn inject(&mut self) {
         let cx = &mut self.cx;
-        let (pair, until) = (
-            cx.rng.usize(..3),
-            cx.elapsed().as_secs() + cx.rng.u64(1..60),
-        );
+        let (pair, until) = (cx.rng.usize(..3), cx.elapsed().as_secs() + cx.rng.u64(1..60));
         let (one, other) = match PAIRS[pair] {
             (first, second) if cx.rng.bool() => (second, first),
             ordered => ordered,
         };
-        let (site, detail) = (
-            &mut self.sites[one],
-            format!("{} {}", NAMES[one], NAMES[other]),
-        );
+        let (site, detail) = (&mut self.sites[one], format!("{} {}", NAMES[one], NAMES[other]));
         match cx.rng.u32(..200) {
             0..8 => {
                 cx.record("a site declares a link", detail);
@@ -372,8 +351,7 @@ impl World {
         };
         let is_locked = &mut self.is_locked[pair];
         if !*is_locked && is_established(site, other) && is_established(peer, one) {
-            self.cx
-                .record("a link is established", describe(String::new()));
+            self.cx.record("a link is established", describe(String::new()));
             *is_locked = true;
         }
         *is_locked &= site.declares(other) || peer.declares(one);
@@ -387,14 +365,11 @@ impl World {
             self.cx.fail(Invariant::LinksLoseNothing, detail);
         }
         let third = 3 - one - other;
-        let shared = site.history[other]
-            .front()
-            .map(|state| json!(state.as_deref()).to_string());
+        let shared = site.history[other].front().map(|state| json!(state.as_deref()).to_string());
         if let Some(shared) = shared
             && (shared.contains(NAMES[third]) || shared.contains(&format!("\"10.{third}.")))
         {
-            self.cx
-                .fail(Invariant::SitesShareOnlyTheirOwn, describe(shared));
+            self.cx.fail(Invariant::SitesShareOnlyTheirOwn, describe(shared));
         }
     }
 }

@@ -61,9 +61,7 @@ pub(crate) fn group(hold_seconds: u32, has_pair_keys: bool) -> [Object; 3] {
     });
     key_server["metadata"]["labels"][labels::ROLE_LABEL] = json!(labels::ROLE_KEY_SERVER);
     [
-        Object::Group(parse(
-            json!({ "metadata": metadata, "spec": spec, "status": status }),
-        )),
+        Object::Group(parse(json!({ "metadata": metadata, "spec": spec, "status": status }))),
         Object::Association(parse(json!({ "metadata": metadata, "spec": rules }))),
         Object::Pod(parse(key_server)),
     ]
@@ -109,11 +107,7 @@ pub(crate) fn node(index: usize, is_ready: bool, since: &Time) -> Object {
 }
 
 pub(crate) fn agent(node: usize, is_running: bool) -> Object {
-    let state = if is_running {
-        json!({ "running": {} })
-    } else {
-        json!({ "waiting": {} })
-    };
+    let state = if is_running { json!({ "running": {} }) } else { json!({ "waiting": {} }) };
     let name = format!("agent-{node}");
     Object::Pod(parse(json!({
         "metadata": { "namespace": SYSTEM, "name": name, "uid": name, "labels": { labels::ROLE_LABEL: node_member::ROLE } },
@@ -159,21 +153,13 @@ pub(crate) fn endpoint_slice(namespace: &str, endpoints: &[(IpAddr, bool)]) -> O
 }
 
 pub(crate) fn is_true(pod: &Pod, kind: &str) -> bool {
-    let mut conditions = pod
-        .status
-        .iter()
-        .flat_map(|status| &status.conditions)
-        .flatten();
+    let mut conditions = pod.status.iter().flat_map(|status| &status.conditions).flatten();
     conditions.any(|condition| condition.type_ == kind && condition.status == "True")
 }
 
 pub(crate) fn set_condition(pod: &mut Pod, kind: &str, value: bool, now: Time) {
     let status = if value { "True" } else { "False" };
-    let conditions = pod
-        .status
-        .get_or_insert_default()
-        .conditions
-        .get_or_insert_default();
+    let conditions = pod.status.get_or_insert_default().conditions.get_or_insert_default();
     conditions.retain(|condition| condition.type_ != kind || condition.status == status);
     if conditions.iter().all(|condition| condition.type_ != kind) {
         conditions.push(PodCondition {

@@ -19,16 +19,10 @@ fn between_members() -> TrafficPlan {
     let members = AddressRange::from_network(crds::policy::MEMBERS[0]);
     let entry = KernelPolicyEntry {
         origin: RuleOrigin::Group(GROUP_ID),
-        treatment: FlowAction::Protect {
-            outbound: true,
-            inbound: true,
-        },
+        treatment: FlowAction::Protect { outbound: true, inbound: true },
         selector: Selector::from_address_ranges(members, members),
     };
-    TrafficPlan {
-        entries: vec![entry],
-        ..TrafficPlan::default()
-    }
+    TrafficPlan { entries: vec![entry], ..TrafficPlan::default() }
 }
 
 impl World {
@@ -41,10 +35,7 @@ impl World {
             if pod.member.is_none() {
                 pod.start_member(self.cx.now, &mut self.cx);
             }
-            if pod
-                .member
-                .as_ref()
-                .is_some_and(|member| member.paused_until <= self.cx.now)
+            if pod.member.as_ref().is_some_and(|member| member.paused_until <= self.cx.now)
                 && self.enrol(index)
             {
                 self.follow_feed(index);
@@ -68,29 +59,18 @@ impl World {
         }
         let is_ready = pod.is_member_ready(cx.now);
         pod.kernel.has_been_ready |= is_ready;
-        let elected_at = self
-            .operator
-            .leader
-            .as_ref()
-            .map(|leader| leader.elected_at);
+        let elected_at = self.operator.leader.as_ref().map(|leader| leader.elected_at);
         if let Some((replica, elected_at)) = self.operator.leading().zip(elected_at)
             && let Some(member) = pod
                 .member
                 .as_ref()
                 .filter(|member| is_connected && member.feed.configuration_stream().is_some())
-            && member
-                .watch
-                .as_ref()
-                .is_none_or(|(leader, reads, was_ready)| {
-                    (*leader, *was_ready) != (elected_at, is_ready)
-                        || replica.index.has_changed(reads)
-                })
+            && member.watch.as_ref().is_none_or(|(leader, reads, was_ready)| {
+                (*leader, *was_ready) != (elected_at, is_ready) || replica.index.has_changed(reads)
+            })
         {
-            let group = GroupReport {
-                group_id: GROUP_ID,
-                registered: is_ready,
-                ..GroupReport::default()
-            };
+            let group =
+                GroupReport { group_id: GROUP_ID, registered: is_ready, ..GroupReport::default() };
             let report = MemberReport {
                 version: env!("CARGO_PKG_VERSION").to_owned(),
                 groups: vec![group],
@@ -100,9 +80,7 @@ impl World {
                 ..MemberReport::default()
             };
             let filtered = (report.announcements, report.applies_network_policies);
-            replica
-                .index
-                .record_report(&pod.name, report, ReportSource::Feed, cx.now);
+            replica.index.record_report(&pod.name, report, ReportSource::Feed, cx.now);
             let reads = pod.configure(&replica.index, cx);
             // The member reports again as soon as it has applied a new configuration.
             let is_reported =
@@ -116,10 +94,7 @@ impl World {
         if let Some(saved) = member.journal.take() {
             member.feed.handle_response(
                 GROUP_ID,
-                Response::Snapshot(FeedState {
-                    is_stale: true,
-                    ..saved
-                }),
+                Response::Snapshot(FeedState { is_stale: true, ..saved }),
                 cx.now,
             );
         }
@@ -144,14 +119,10 @@ impl World {
                 _ => self.operator.subscribe(subscriber, &node.link, cx),
             };
         }
-        let received = member
-            .stream
-            .as_mut()
-            .map_or(Some(Vec::new()), |stream| stream.receive(cx.now));
+        let received =
+            member.stream.as_mut().map_or(Some(Vec::new()), |stream| stream.receive(cx.now));
         if received.is_none() {
-            member
-                .feed
-                .handle_response(GROUP_ID, Response::Update(Update::stale()), cx.now);
+            member.feed.handle_response(GROUP_ID, Response::Update(Update::stale()), cx.now);
             member.stream = None;
             member.unacknowledged = 0;
             member.has_joined = false;
@@ -164,9 +135,7 @@ impl World {
             pod.kernel.observe_roster(&member.feed);
         }
         if member.feed.desired_state().is_none() && member.feed.is_synchronized() {
-            member
-                .feed
-                .start(FeedState::default(), pod.kernel.read_inherited(), cx.now);
+            member.feed.start(FeedState::default(), pod.kernel.read_inherited(), cx.now);
         }
         if member.feed.desired_state().is_some()
             && !member.has_policy
@@ -224,14 +193,8 @@ impl World {
             if is_due && let Some(vacated) = member.feed.poll_listing() {
                 member.reset_connections(&vacated, &mut pod.kernel);
             }
-            let open = pod
-                .kernel
-                .connections
-                .iter()
-                .map(|connection| connection.pair);
-            probes = member
-                .feed
-                .start_probe_round(pod.kernel.peers.clone(), &open.collect());
+            let open = pod.kernel.connections.iter().map(|connection| connection.pair);
+            probes = member.feed.start_probe_round(pod.kernel.peers.clone(), &open.collect());
             probes.retain(|_| member.feed.should_exchange_probes());
             if is_due || member.feed.is_migrating() {
                 member.update_report(&pod.kernel, is_ready, member.feed.is_migrating(), now);
@@ -242,14 +205,10 @@ impl World {
         // Registered members can decrypt with a new key before it activates.
         for to in hellos {
             if let Some(peer) = self.find_owner(to).filter(|peer| {
-                self.pods[*peer]
-                    .member
-                    .as_ref()
-                    .is_some_and(|member| member.has_policy)
+                self.pods[*peer].member.as_ref().is_some_and(|member| member.has_policy)
             }) {
                 self.pods[peer].kernel.receive_encrypted(from, now);
-                self.cx
-                    .record("a hello arrives", format_args!("from {from} at {to}"));
+                self.cx.record("a hello arrives", format_args!("from {from} at {to}"));
             }
         }
         for (to, port) in probes {
@@ -285,14 +244,10 @@ impl World {
     }
 
     pub(crate) fn find_owner(&self, address: IpAddr) -> Option<usize> {
-        self.pods
-            .iter()
-            .position(|pod| pod.address == address && pod.has_network())
+        self.pods.iter().position(|pod| pod.address == address && pod.has_network())
     }
 
     pub(crate) fn list_running(&self) -> Vec<usize> {
-        (0..self.pods.len())
-            .filter(|index| self.pods[*index].phase == Phase::Running)
-            .collect()
+        (0..self.pods.len()).filter(|index| self.pods[*index].phase == Phase::Running).collect()
     }
 }

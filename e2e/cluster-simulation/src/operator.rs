@@ -70,11 +70,7 @@ impl Replica {
             index,
             started_at: now,
             seen: Rc::default(),
-            watches: ObjectKind::ALL.map(|kind| Watch {
-                kind,
-                position: None,
-                stalled_until: now,
-            }),
+            watches: ObjectKind::ALL.map(|kind| Watch { kind, position: None, stalled_until: now }),
             members: BTreeMap::new(),
             group: None,
         }
@@ -108,19 +104,12 @@ impl Replica {
     }
 
     pub(crate) fn stalled_until(&self) -> Instant {
-        self.watches
-            .iter()
-            .map(|watch| watch.stalled_until)
-            .fold(self.started_at, Instant::max)
+        self.watches.iter().map(|watch| watch.stalled_until).fold(self.started_at, Instant::max)
     }
 
     fn follow_watches(&mut self, cx: &mut Context) {
         for index in 0..self.watches.len() {
-            let Watch {
-                kind,
-                position,
-                stalled_until,
-            } = self.watches[index];
+            let Watch { kind, position, stalled_until } = self.watches[index];
             // Watches deliver in any order.
             if cx.now < stalled_until
                 || position == Some(cx.api.log.len())
@@ -130,9 +119,8 @@ impl Replica {
             }
             self.watches[index].position = Some(cx.api.log.len());
             if let Some(position) = position {
-                for ((_, namespace, name), object) in cx.api.log[position..]
-                    .iter()
-                    .filter(|(key, _)| key.0 == kind)
+                for ((_, namespace, name), object) in
+                    cx.api.log[position..].iter().filter(|(key, _)| key.0 == kind)
                 {
                     match object {
                         Some(object) => self.apply(object, cx.now),
@@ -222,9 +210,7 @@ impl Operator {
         }
         for (replica, restart_at) in self.replicas.iter_mut().zip(self.restart_at) {
             if restart_at <= cx.now {
-                replica
-                    .get_or_insert_with(|| Replica::new(cx.now))
-                    .follow_watches(cx);
+                replica.get_or_insert_with(|| Replica::new(cx.now)).follow_watches(cx);
             }
         }
         if self.leader.is_none()
@@ -246,9 +232,7 @@ impl World {
         let Some(leader) = &mut self.operator.leader else {
             return;
         };
-        let replica = self.operator.replicas[leader.replica]
-            .as_mut()
-            .expect("the leader runs");
+        let replica = self.operator.replicas[leader.replica].as_mut().expect("the leader runs");
         self.operator.last_led = cx.now;
         self.operator.seen_by_leader = Rc::clone(&replica.seen);
         leader.serve_feeds(&mut replica.index, cx);

@@ -134,11 +134,7 @@ impl Pod {
 
     /// Ends the member's process as SIGTERM does.
     pub(crate) fn stop_member(&mut self, now: Instant) {
-        if let Some(mut member) = self
-            .member
-            .take()
-            .filter(|member| member.paused_until <= now)
-        {
+        if let Some(mut member) = self.member.take().filter(|member| member.paused_until <= now) {
             member.send_counts(&self.kernel, true, now);
         }
     }
@@ -154,9 +150,7 @@ impl Pod {
     }
 
     pub(crate) fn has_keys(&self, now: Instant) -> bool {
-        self.member
-            .as_ref()
-            .is_some_and(|member| member.keys_from.is_some_and(|from| from <= now))
+        self.member.as_ref().is_some_and(|member| member.keys_from.is_some_and(|from| from <= now))
     }
 
     pub(crate) fn is_member_ready(&self, now: Instant) -> bool {
@@ -171,10 +165,7 @@ impl Pod {
     pub(crate) fn start_member(&mut self, at: Instant, cx: &mut Context) {
         let old = self.member.take();
         let journal = old.as_ref().and_then(|old| {
-            old.feed
-                .group_state(GROUP_ID)
-                .cloned()
-                .or_else(|| old.journal.clone())
+            old.feed.group_state(GROUP_ID).cloned().or_else(|| old.journal.clone())
         });
         let info = PodInfo {
             name: self.name.to_string(),
@@ -211,29 +202,26 @@ impl Pod {
                 .group_member(SYSTEM)
                 .and_then(host::current_name)
                 .and_then(|name| build_for_host(&view, &name).ok()),
-            _ => cx
-                .api
-                .pod(&self.name.namespace, &self.name.name)
-                .and_then(|object| {
-                    let mut object = object.clone();
-                    object.status.get_or_insert_default().pod_ip = Some(self.address.to_string());
-                    let mut caller = Caller {
-                        pod: Arc::new(Workload::from_pod(object)),
-                        is_via_agent: self.kind == Kind::OnNode,
-                        next_hops: Vec::new(),
-                        enforces_network_policies: true,
-                        follows_feed: true,
-                        supports_pair_keys: true,
-                        supports_links: true,
-                    };
-                    caller.reload(&view);
-                    build_for_pod(
-                        &view,
-                        &caller,
-                        &Vec::from_iter(self.saved_settings.as_ref().map(|_| GROUP_ID)),
-                    )
-                    .ok()
-                }),
+            _ => cx.api.pod(&self.name.namespace, &self.name.name).and_then(|object| {
+                let mut object = object.clone();
+                object.status.get_or_insert_default().pod_ip = Some(self.address.to_string());
+                let mut caller = Caller {
+                    pod: Arc::new(Workload::from_pod(object)),
+                    is_via_agent: self.kind == Kind::OnNode,
+                    next_hops: Vec::new(),
+                    enforces_network_policies: true,
+                    follows_feed: true,
+                    supports_pair_keys: true,
+                    supports_links: true,
+                };
+                caller.reload(&view);
+                build_for_pod(
+                    &view,
+                    &caller,
+                    &Vec::from_iter(self.saved_settings.as_ref().map(|_| GROUP_ID)),
+                )
+                .ok()
+            }),
         };
         if let Some(configuration) = result {
             self.filters = Filters::from_response(&configuration.response);
@@ -246,10 +234,8 @@ impl Pod {
 impl Member {
     /// Passes the desired state to the kernel, as the member does after every change.
     pub(crate) fn publish(&self, kernel: &mut Kernel) {
-        if let Some(desired) = self
-            .feed
-            .desired_state()
-            .filter(|desired| kernel.rules.as_ref() != Some(desired))
+        if let Some(desired) =
+            self.feed.desired_state().filter(|desired| kernel.rules.as_ref() != Some(desired))
         {
             kernel.apply(desired);
         }
@@ -276,13 +262,10 @@ impl Member {
     }
 
     pub(crate) fn reset_connections(&mut self, vacated: &BTreeSet<IpAddr>, kernel: &mut Kernel) {
-        self.feed
-            .handle_connections(vacated, Some(&kernel.list_connections()));
+        self.feed.handle_connections(vacated, Some(&kernel.list_connections()));
         // Only the rules that the kernel already has reset a connection that is woken up.
         if let Some(rules) = &kernel.rules {
-            kernel
-                .connections
-                .retain(|connection| !rules.resets.contains(&connection.pair));
+            kernel.connections.retain(|connection| !rules.resets.contains(&connection.pair));
         }
         self.publish(kernel);
     }
@@ -300,16 +283,8 @@ impl Member {
                 (Flow::new(reason, direction, *peer, 6, PORT), idle_seconds)
             }))
         };
-        let migrating = list(
-            ExposureReason::Migrating,
-            FlowDirection::Outbound,
-            &kernel.plaintext,
-        );
-        let outsiders = list(
-            ExposureReason::Outsider,
-            FlowDirection::Inbound,
-            &kernel.outsiders,
-        );
+        let migrating = list(ExposureReason::Migrating, FlowDirection::Outbound, &kernel.plaintext);
+        let outsiders = list(ExposureReason::Outsider, FlowDirection::Inbound, &kernel.outsiders);
         let observation = Observation {
             is_ready,
             flows: migrating.into_iter().chain(outsiders).collect(),

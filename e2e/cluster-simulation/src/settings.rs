@@ -83,15 +83,8 @@ impl World {
         let mut rows = ROWS.to_vec();
         self.cx.rng.shuffle(&mut rows);
         for (resource, patch, effect) in rows {
-            self.cx.record(
-                "a field is set and removed",
-                format_args!("{resource} {patch}"),
-            );
-            self.set_and_remove(
-                resource,
-                &serde_json::from_str(patch).expect("JSON"),
-                effect,
-            )?;
+            self.cx.record("a field is set and removed", format_args!("{resource} {patch}"));
+            self.set_and_remove(resource, &serde_json::from_str(patch).expect("JSON"), effect)?;
         }
         self.switch_filters()
     }
@@ -134,11 +127,7 @@ impl World {
         let (kind, namespace, name) = match resource {
             GetVpnGroup => (ObjectKind::Group, SYSTEM, GROUP),
             SecurityAssociation => (ObjectKind::Association, SYSTEM, GROUP),
-            GroupMember => (
-                ObjectKind::Member,
-                self.namespaces[CHANGED].name,
-                GROUP_MEMBER,
-            ),
+            GroupMember => (ObjectKind::Member, self.namespaces[CHANGED].name, GROUP_MEMBER),
         };
         let mut object = match self.cx.api.get(kind, namespace, name) {
             Some(Object::Group(group)) => json!(group),
@@ -171,9 +160,7 @@ impl World {
     fn has_taken(&self, effect: Effect) -> bool {
         match effect {
             Nothing => true,
-            Plaintext => self
-                .migrated_step(CHANGED)
-                .is_some_and(|step| step < Bidirectional),
+            Plaintext => self.migrated_step(CHANGED).is_some_and(|step| step < Bidirectional),
             RefusesOutsiders => {
                 self.migrated_step(CHANGED) == Some(Strict)
                     && (self.list_changed_pods().iter())
@@ -206,8 +193,7 @@ impl World {
         let limit = self.cx.now + SETTLING_LIMIT;
         while !is_done(self) {
             if self.cx.now > limit {
-                self.cx
-                    .fail(Invariant::Converges, "a setting has no end".to_owned());
+                self.cx.fail(Invariant::Converges, "a setting has no end".to_owned());
             }
             let running = self.list_running();
             for &client in &running {

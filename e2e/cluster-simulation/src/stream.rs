@@ -34,12 +34,7 @@ pub(crate) fn open(link: Option<&Link>, now: Instant) -> (Subscription, Publicat
     };
     (
         subscription,
-        End {
-            incoming: requests,
-            outgoing: responses,
-            link: link.cloned(),
-            last_received: now,
-        },
+        End { incoming: requests, outgoing: responses, link: link.cloned(), last_received: now },
     )
 }
 

@@ -31,9 +31,7 @@ impl World {
                 self.call_service(index, service);
             }
             for connection in (0..self.pods[index].kernel.connections.len()).rev() {
-                if self.pods[index].kernel.connections[connection]
-                    .history
-                    .next_packet
+                if self.pods[index].kernel.connections[connection].history.next_packet
                     <= self.cx.now
                     && !self.send_data(index, connection)
                 {
@@ -50,15 +48,13 @@ impl World {
         let owner = self.find_owner(to)?;
         let is_marked = match verdict {
             Verdict::Plaintext
-                if self.pods[owner]
-                    .kernel
-                    .accepts_plaintext(source, self.cx.now) =>
+                if self.pods[owner].kernel.accepts_plaintext(source, self.cx.now) =>
             {
                 false
             }
-            Verdict::Encrypted if self.can_decrypt(from, owner) => self.pods[owner]
-                .kernel
-                .receive_encrypted(source, self.cx.now),
+            Verdict::Encrypted if self.can_decrypt(from, owner) => {
+                self.pods[owner].kernel.receive_encrypted(source, self.cx.now)
+            }
             _ => return None,
         };
         self.pods[owner].kernel.peers.insert(source);
@@ -112,12 +108,7 @@ impl World {
     pub(crate) fn list_translated(&self, client: usize, namespace: usize) -> Option<&[SocketAddr]> {
         let address = Some(self.namespaces[namespace].service_address);
         let mut frontends = self.pods[client].kernel.enforced()?.frontends.iter();
-        Some(
-            &frontends
-                .find(|(frontend, _)| frontend.address == address)?
-                .1
-                .slots,
-        )
+        Some(&frontends.find(|(frontend, _)| frontend.address == address)?.1.slots)
     }
 
     fn call_service(&mut self, client: usize, namespace: usize) {
@@ -142,11 +133,7 @@ impl World {
                 .map(|(address, _)| *address)
                 .collect()
         });
-        let Some(to) = self
-            .cx
-            .rng
-            .choice(endpoints)
-            .filter(|to| *to != self.pods[client].address)
+        let Some(to) = self.cx.rng.choice(endpoints).filter(|to| *to != self.pods[client].address)
         else {
             return;
         };
@@ -161,20 +148,12 @@ impl World {
     fn send_data(&mut self, index: usize, position: usize) -> bool {
         let cx = &mut self.cx;
         let kernel = &mut self.pods[index].kernel;
-        let Connection {
-            pair,
-            history,
-            is_marked_encrypted,
-            is_with_new_owner,
-        } = &mut kernel.connections[position];
+        let Connection { pair, history, is_marked_encrypted, is_with_new_owner } =
+            &mut kernel.connections[position];
         let pair = *pair;
         let peer = history.peer;
         let is_stuck = cx.has_passed(history.last_delivered, CONNTRACK_SECONDS);
-        history.next_packet = if is_stuck {
-            cx.after(10.0, 40.0)
-        } else {
-            cx.after(0.5, 6.0)
-        };
+        history.next_packet = if is_stuck { cx.after(10.0, 40.0) } else { cx.after(0.5, 6.0) };
         if is_stuck && history.is_half_closed {
             *is_marked_encrypted = false;
             *is_with_new_owner = false;
@@ -213,9 +192,7 @@ impl World {
             return false;
         };
         other.is_marked_encrypted |= is_marked;
-        self.pods[index].kernel.connections[position]
-            .history
-            .last_delivered = self.cx.now;
+        self.pods[index].kernel.connections[position].history.last_delivered = self.cx.now;
         self.cx.chance(0.97)
     }
 
@@ -228,10 +205,9 @@ impl World {
             return;
         }
         if let Some(exception) = self.find_exception(from, namespace, to, peer) {
-            return self.cx.record(
-                exception,
-                format_args!("{} to {to}", self.pods[from].name.name),
-            );
+            return self
+                .cx
+                .record(exception, format_args!("{} to {to}", self.pods[from].name.name));
         }
         let detail = self.describe_packet(from, to, peer);
         self.cx.fail(Invariant::MigratedMeansNoPlaintext, detail);
@@ -246,9 +222,7 @@ impl World {
                 (node.marks_pods_at.is_some(), ", node unready"),
             ];
             let notes = String::from_iter(
-                notes
-                    .into_iter()
-                    .filter_map(|(applies, note)| applies.then_some(note)),
+                notes.into_iter().filter_map(|(applies, note)| applies.then_some(note)),
             );
             format!(
                 "{} ({:?}, {:?} for {:?}{notes})",
@@ -258,15 +232,10 @@ impl World {
                 self.cx.now - pod.phase_since
             )
         };
-        let rules = self.pods[from]
-            .kernel
-            .enforced()
-            .map(|rules| (rules.step, rules.peers.get(&to)));
+        let rules =
+            self.pods[from].kernel.enforced().map(|rules| (rules.step, rules.peers.get(&to)));
         let receiver = peer.map_or("a Service".to_owned(), describe);
-        format!(
-            "{} sends plaintext to {receiver} at {to}, with {rules:?}",
-            describe(from)
-        )
+        format!("{} sends plaintext to {receiver} at {to}, with {rules:?}", describe(from))
     }
 
     /// Returns the entry of `docs/reference/plaintext.md` that allows a packet.
@@ -291,11 +260,7 @@ impl World {
         };
         let is_gone = receiver.phase == Phase::Stopped;
         let is_forgotten = self.cx.now >= receiver.phase_since + FORMER_MEMBER_TIMEOUT
-            || !self
-                .operator
-                .seen_by_leader
-                .borrow()
-                .contains(&receiver.name.uid);
+            || !self.operator.seen_by_leader.borrow().contains(&receiver.name.uid);
         let is_behind = !self.has_fresh_feed(sender) || !self.has_settled_leader();
         let mut neighbours = self.pods.iter().filter(|pod| pod.namespace == namespace);
         let is_empty = neighbours.all(|pod| pod.phase != Phase::Running || pod.is_abandoned);
@@ -324,9 +289,7 @@ impl World {
         {
             Some("allowed: the sender still lists the address for an earlier member at InboundOnly")
         } else if !is_gone
-            && sender
-                .down_since
-                .is_some_and(|since| since <= receiver.phase_since)
+            && sender.down_since.is_some_and(|since| since <= receiver.phase_since)
             && !self.has_fresh_feed(sender)
         {
             Some("allowed: the receiver has started while the sender's member was down")

@@ -70,11 +70,7 @@ impl Namespace {
                 name,
                 placement: (name != SYSTEM)
                     .then(|| if cx.chance(0.6) { "Node" } else { "Sidecar" }),
-                replicas: if name == SYSTEM {
-                    0
-                } else {
-                    cx.rng.usize(1..=3)
-                },
+                replicas: if name == SYSTEM { 0 } else { cx.rng.usize(1..=3) },
                 activity: if cx.chance(0.2) { 0.002 } else { 0.1 },
                 service_address: [10, 96, 0, host].into(),
                 uses_git: name != SYSTEM && (cx.is_group_in_git || cx.chance(0.4)),
@@ -89,15 +85,10 @@ impl Namespace {
                 namespace.placement, cx.has_pair_keys
             ));
             cx.api.put(manifests::namespace(name, None));
-            cx.api
-                .put(manifests::service(name, namespace.service_address));
+            cx.api.put(manifests::service(name, namespace.service_address));
             namespace
         };
-        ["outside", "shop", "bank", SYSTEM]
-            .into_iter()
-            .zip(1..)
-            .map(create)
-            .collect()
+        ["outside", "shop", "bank", SYSTEM].into_iter().zip(1..).map(create).collect()
     }
 }
 
@@ -116,13 +107,7 @@ impl World {
 
     pub(crate) fn choose_commands(&mut self) {
         for index in 1..self.namespaces.len() {
-            let Namespace {
-                name,
-                state,
-                next_action,
-                placement,
-                ..
-            } = self.namespaces[index];
+            let Namespace { name, state, next_action, placement, .. } = self.namespaces[index];
             if self.cx.now < next_action || !self.cx.is_api_up() {
                 continue;
             }
@@ -192,23 +177,16 @@ impl World {
     }
 
     fn continue_protect(&mut self, index: usize) {
-        let Namespace {
-            name, placement, ..
-        } = self.namespaces[index];
+        let Namespace { name, placement, .. } = self.namespaces[index];
         self.set_state(index, State::Protecting, 3.0);
         if placement == Some("Sidecar") {
             self.restart_one(name, |pod| !runs_member(pod));
         }
-        let migration = self
-            .cx
-            .api
-            .group_member(name)
-            .and_then(GroupMember::migration);
+        let migration = self.cx.api.group_member(name).and_then(GroupMember::migration);
         if migration.is_some_and(|migration| migration.last_handled_retry.is_some())
             && self.cx.chance(0.2)
         {
-            self.cx
-                .record("a migration is retried after a rollback", name);
+            self.cx.record("a migration is retried after a rollback", name);
             let request = self.cx.new_id().to_string();
             self.update_group_member(name, |member| {
                 member.metadata.annotations =
@@ -217,11 +195,7 @@ impl World {
         }
         if self.is_migrated(index) {
             self.cx.record(
-                if placement.is_some() {
-                    "protect succeeds"
-                } else {
-                    "a host has joined"
-                },
+                if placement.is_some() { "protect succeeds" } else { "a host has joined" },
                 name,
             );
             self.set_state(index, State::Protected, 150.0);
@@ -238,16 +212,8 @@ impl World {
                 uses_node_agent(pod) || (has_sidecar(pod) && self.is_on_ready_node(pod))
             });
         let has_left = members.count() == 0;
-        let opt_out = if has_left {
-            json!(null)
-        } else {
-            json!(labels::INJECT_DISABLED)
-        };
-        let changed = self
-            .cx
-            .api
-            .pods(name)
-            .filter(|pod| has_left || uses_node_agent(pod));
+        let opt_out = if has_left { json!(null) } else { json!(labels::INJECT_DISABLED) };
+        let changed = self.cx.api.pods(name).filter(|pod| has_left || uses_node_agent(pod));
         for pod in Vec::from_iter(changed.filter_map(|pod| pod.metadata.name.clone())) {
             self.cx.api.patch_pod(
                 name,
@@ -278,22 +244,15 @@ impl World {
     }
 
     fn is_on_ready_node(&self, object: &PodObject) -> bool {
-        let pod = self
-            .pods
-            .iter()
-            .find(|pod| object.metadata.uid.as_ref() == Some(&pod.name.uid));
+        let pod = self.pods.iter().find(|pod| object.metadata.uid.as_ref() == Some(&pod.name.uid));
         pod.is_some_and(|pod| self.nodes[pod.node].marks_pods_at.is_none())
     }
 
     pub(crate) fn apply_group_member(&mut self, index: usize) {
-        let Namespace {
-            name, placement, ..
-        } = self.namespaces[index];
+        let Namespace { name, placement, .. } = self.namespaces[index];
         let uid = self.cx.new_id();
         let now = self.cx.clock().time();
-        self.cx
-            .api
-            .put(manifests::group_member(name, uid, placement, &now));
+        self.cx.api.put(manifests::group_member(name, uid, placement, &now));
         if placement.is_none() {
             let name = PodName {
                 namespace: name.to_owned(),
@@ -315,12 +274,7 @@ impl World {
         namespace: &str,
         change: impl FnOnce(&mut GroupMember),
     ) {
-        let mut member = self
-            .cx
-            .api
-            .group_member(namespace)
-            .expect("a GroupMember")
-            .clone();
+        let mut member = self.cx.api.group_member(namespace).expect("a GroupMember").clone();
         change(&mut member);
         self.cx.api.put(Object::Member(Box::new(member)));
     }
@@ -328,16 +282,10 @@ impl World {
     pub(crate) fn label_namespace(&mut self, index: usize, is_injected: bool) {
         let namespace = &mut self.namespaces[index];
         namespace.is_injected = is_injected;
-        let label = if is_injected {
-            labels::INJECTION_PROTECT
-        } else {
-            labels::INJECTION_DISABLED
-        };
-        self.cx
-            .trace(format_args!("{} is labelled {label}", namespace.name));
-        self.cx
-            .api
-            .put(manifests::namespace(namespace.name, Some(label)));
+        let label =
+            if is_injected { labels::INJECTION_PROTECT } else { labels::INJECTION_DISABLED };
+        self.cx.trace(format_args!("{} is labelled {label}", namespace.name));
+        self.cx.api.put(manifests::namespace(namespace.name, Some(label)));
     }
 
     pub(crate) fn set_state(&mut self, index: usize, state: State, max_delay_seconds: f64) {

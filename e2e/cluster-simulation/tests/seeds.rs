@@ -29,24 +29,15 @@ fn the_invariants_hold_and_the_seeds_reach_rare_events() {
 
 #[test]
 fn a_seed_always_takes_the_same_course() {
-    assert_eq!(
-        run(7, false).expect("passes"),
-        run(7, false).expect("passes")
-    );
+    assert_eq!(run(7, false).expect("passes"), run(7, false).expect("passes"));
 }
 
 #[test]
 fn seeds_that_found_rare_faults_pass() {
     for (seed, situation) in [
         (325, "a new leader's watch of pods lags"),
-        (
-            1_072_367_899_411,
-            "a deleted pod has never reported its address",
-        ),
-        (
-            1_072_367_900_205,
-            "a new leader finds a terminating pod without keys",
-        ),
+        (1_072_367_899_411, "a deleted pod has never reported its address"),
+        (1_072_367_900_205, "a new leader finds a terminating pod without keys"),
     ] {
         run(seed, false).unwrap_or_else(|violation| panic!("{situation}: {violation}"));
     }
@@ -78,11 +69,7 @@ fn three_sites_link_and_unlink_without_loss_while_links_are_cut() {
         let result = run_links(seed, false);
         total.extend(result.unwrap_or_else(|violation| panic!("seed {seed}: {violation}")));
     }
-    for event in [
-        "a link is established",
-        "a link is cut",
-        "both sites remove a link",
-    ] {
+    for event in ["a link is established", "a link is cut", "both sites remove a link"] {
         assert!(total.contains_key(event), "no seed in which {event}");
     }
 }
@@ -128,10 +115,7 @@ fn every_optional_field_is_set_and_removed_or_has_a_reason_not_to_be() {
                 || required.contains(&field.as_str().into())
                 || about_keys.contains(&field.as_str())
                 || in_other_runs.contains(&field.as_str());
-            assert!(
-                is_exempt || changed.contains(&(kind, field.clone())),
-                "{kind}: {field}"
-            );
+            assert!(is_exempt || changed.contains(&(kind, field.clone())), "{kind}: {field}");
         }
     }
 }

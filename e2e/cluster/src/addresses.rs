@@ -96,10 +96,7 @@ pub struct PodNetwork {
 impl PodNetwork {
     /// Sets the last byte of every node's gateway address.
     pub fn with_gateway(self, node: u8) -> Self {
-        Self {
-            node: Some(node),
-            ..self
-        }
+        Self { node: Some(node), ..self }
     }
 
     /// Returns the pod CIDRs of a cluster with these IP versions, separated by a comma.
@@ -118,10 +115,7 @@ impl PodNetwork {
 
 impl Default for PodNetwork {
     fn default() -> Self {
-        Self {
-            prefix: [10, 244],
-            node: None,
-        }
+        Self { prefix: [10, 244], node: None }
     }
 }
 
@@ -200,11 +194,7 @@ impl Node {
         } else {
             bridge_port.clone()
         };
-        Self {
-            name,
-            bridge_port,
-            subnets: families.select(ipv4, ipv6),
-        }
+        Self { name, bridge_port, subnets: families.select(ipv4, ipv6) }
     }
 
     pub fn primary(&self) -> &Subnet {
@@ -232,12 +222,7 @@ mod tests {
             ["192.168.1.1", "192.168.2.148"],
             "default gateways should vary, as they do between CNI plugins"
         );
-        for invalid in [
-            "192.168.0.0",
-            "192.168.0.0/24",
-            "192.168.1.0/16",
-            "10.96.0.0/16",
-        ] {
+        for invalid in ["192.168.0.0", "192.168.0.0/24", "192.168.1.0/16", "10.96.0.0/16"] {
             assert!(invalid.parse::<PodNetwork>().is_err(), "{invalid}");
         }
     }

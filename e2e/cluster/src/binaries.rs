@@ -88,10 +88,7 @@ mod tests {
         for chart in ["getvpn", "getvpn-crds"] {
             let file = ClusterPaths::source_dir().join(format!("../../charts/{chart}/Chart.yaml"));
             let text = std::fs::read_to_string(file).expect("a chart");
-            assert!(
-                text.contains(&format!("kubeVersion: \">={minor}.0-0\"")),
-                "{text}"
-            );
+            assert!(text.contains(&format!("kubeVersion: \">={minor}.0-0\"")), "{text}");
         }
     }
 }

@@ -76,10 +76,7 @@ impl<'a> Ca<'a> {
         run(openssl_req(keys, file, &format!("/CN={name}"))
             .args(["-addext", "basicConstraints=critical,CA:TRUE"])
             .args(["-addext", "keyUsage=critical,keyCertSign,cRLSign"]))?;
-        Ok(Self {
-            keys_dir: keys,
-            file_stem: file,
-        })
+        Ok(Self { keys_dir: keys, file_stem: file })
     }
 
     /// Issues a server certificate with the given subject alternative names, or a client

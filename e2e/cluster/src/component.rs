@@ -100,9 +100,7 @@ impl Component {
     }
 
     pub(crate) fn is_alive(&self, records: &ProcessTable) -> bool {
-        records
-            .find(self.name, Some(&self.machine))
-            .is_some_and(crate::record::Process::is_alive)
+        records.find(self.name, Some(&self.machine)).is_some_and(crate::record::Process::is_alive)
     }
 
     /// Starts the component unless it is already running. Returns whether it was started.
@@ -168,9 +166,7 @@ impl Component {
 
 /// Returns whether an `http` URL on the machine's loopback address responds with status 200.
 fn http_ok(machine: &Machine, url: &str) -> bool {
-    let Some((host, path)) = url
-        .strip_prefix("http://")
-        .and_then(|rest| rest.split_once('/'))
+    let Some((host, path)) = url.strip_prefix("http://").and_then(|rest| rest.split_once('/'))
     else {
         return false;
     };
@@ -182,7 +178,5 @@ fn http_ok(machine: &Machine, url: &str) -> bool {
         BufReader::new(stream).read_line(&mut line)?;
         Ok(line)
     };
-    machine
-        .run_in_netns(fetch_status_line)
-        .is_ok_and(|line| line.contains(" 200 "))
+    machine.run_in_netns(fetch_status_line).is_ok_and(|line| line.contains(" 200 "))
 }

@@ -21,10 +21,7 @@ impl Packages<'_> {
     /// Returns the environment's `bin` directory if the packages are installed.
     pub fn installed_bin_dir(self, paths: &ClusterPaths) -> Option<PathBuf> {
         let prefix = self.prefix(paths);
-        prefix
-            .join(COMPLETE_MARKER)
-            .is_file()
-            .then(|| prefix.join("bin"))
+        prefix.join(COMPLETE_MARKER).is_file().then(|| prefix.join("bin"))
     }
 
     /// Installs the packages if necessary and returns the environment's `bin` directory.
@@ -32,10 +29,9 @@ impl Packages<'_> {
     /// Returns `None` if `micromamba` is missing or fails. A failure only prints a warning, because
     /// conda-forge does not have every package for every architecture.
     pub fn install(self, paths: &ClusterPaths) -> Result<Option<PathBuf>> {
-        let (None, Some(micromamba)) = (
-            self.installed_bin_dir(paths),
-            processes::find_executable("micromamba"),
-        ) else {
+        let (None, Some(micromamba)) =
+            (self.installed_bin_dir(paths), processes::find_executable("micromamba"))
+        else {
             return Ok(self.installed_bin_dir(paths));
         };
         let root = paths.cache.join("conda");
@@ -60,12 +56,7 @@ impl Packages<'_> {
             "--channel",
             "conda-forge",
         ]);
-        command
-            .arg("--root-prefix")
-            .arg(root)
-            .arg("--prefix")
-            .arg(&prefix)
-            .args(self.0);
+        command.arg("--root-prefix").arg(root).arg("--prefix").arg(&prefix).args(self.0);
         // Stop micromamba from registering the environment in the user's `~/.conda`.
         command.env("MAMBA_REGISTER_ENVS", "false");
         match processes::run(&mut command) {

@@ -78,43 +78,28 @@ fn etcd() -> Component {
 fn api_server(paths: &ClusterPaths, bin_dir: &Path, topology: ClusterTopology) -> Component {
     let key = |name: &str| paths.pki_dir().join(name);
     let issuer = "https://kubernetes.default.svc.cluster.local";
-    let mut server = Component::new(
-        CONTROL_MACHINE,
-        "kube-apiserver",
-        bin_dir.join("kube-apiserver"),
-    );
+    let mut server =
+        Component::new(CONTROL_MACHINE, "kube-apiserver", bin_dir.join("kube-apiserver"));
     if topology.like.is_hardened() {
         let file = paths.state.join(ADMISSION_FILE);
         server = server.file_option("--admission-control-config-file", file);
     }
     server
         .option("--etcd-servers", "http://127.0.0.1:2379")
-        .option(
-            "--advertise-address",
-            &topology.families.control_plane_ips()[0].to_string(),
-        )
+        .option("--advertise-address", &topology.families.control_plane_ips()[0].to_string())
         .option("--secure-port", "6443")
-        .option(
-            "--service-cluster-ip-range",
-            &topology.families.service_cidrs(),
-        )
+        .option("--service-cluster-ip-range", &topology.families.service_cidrs())
         .file_option("--client-ca-file", key("ca.crt"))
         .file_option("--tls-cert-file", key("apiserver.crt"))
         .file_option("--tls-private-key-file", key("apiserver.key"))
         .file_option("--kubelet-certificate-authority", key("ca.crt"))
-        .file_option(
-            "--kubelet-client-certificate",
-            key("apiserver-kubelet-client.crt"),
-        )
+        .file_option("--kubelet-client-certificate", key("apiserver-kubelet-client.crt"))
         .file_option("--kubelet-client-key", key("apiserver-kubelet-client.key"))
         .option("--kubelet-preferred-address-types", "InternalIP")
         .option("--service-account-issuer", issuer)
         .option("--api-audiences", issuer)
         .file_option("--service-account-key-file", key("service-account.key"))
-        .file_option(
-            "--service-account-signing-key-file",
-            key("service-account.key"),
-        )
+        .file_option("--service-account-signing-key-file", key("service-account.key"))
         .option("--authorization-mode", "Node,RBAC")
         .option(
             "--enable-admission-plugins",
@@ -154,18 +139,12 @@ fn controller_manager(
     api_client_component(paths, bin_dir, "kube-controller-manager")
         .option("--cluster-name", &paths.name())
         .option("--cluster-cidr", &topology.pods.cidrs(topology.families))
-        .option(
-            "--service-cluster-ip-range",
-            &topology.families.service_cidrs(),
-        )
+        .option("--service-cluster-ip-range", &topology.families.service_cidrs())
         .option("--allocate-node-cidrs", "false")
         .file_option("--cluster-signing-cert-file", key("ca.crt"))
         .file_option("--cluster-signing-key-file", key("ca.key"))
         .file_option("--root-ca-file", key("ca.crt"))
-        .file_option(
-            "--service-account-private-key-file",
-            key("service-account.key"),
-        )
+        .file_option("--service-account-private-key-file", key("service-account.key"))
         .option("--use-service-account-credentials", "true")
         .file_option("--requestheader-client-ca-file", key("front-proxy-ca.crt"))
 }

@@ -56,11 +56,7 @@ pub fn find_leftovers(paths: &ClusterPaths) -> Vec<String> {
         leftovers.push(paths.state.display().to_string());
     }
     leftovers.extend(mounts_under_state_dir(paths));
-    leftovers.extend(
-        host::remaining_cgroups(paths)
-            .iter()
-            .map(|path| path.display().to_string()),
-    );
+    leftovers.extend(host::remaining_cgroups(paths).iter().map(|path| path.display().to_string()));
     leftovers
 }
 

@@ -48,10 +48,8 @@ pub fn check_prerequisites(paths: &ClusterPaths) -> Result<()> {
         .filter(|program| find_executable(program).is_none())
         .collect();
     if !missing.is_empty() {
-        problems.push(format!(
-            "not installed: {}; run `xtask/setup --cluster`",
-            missing.join(", ")
-        ));
+        problems
+            .push(format!("not installed: {}; run `xtask/setup --cluster`", missing.join(", ")));
     }
     let plugins: Vec<&str> = ["bridge", "host-local", "loopback"]
         .into_iter()
@@ -89,11 +87,9 @@ pub fn check_prerequisites(paths: &ClusterPaths) -> Result<()> {
 
 /// Checks that the loopback port for the API server is free.
 pub(crate) fn check_port(port: u16) -> Result<()> {
-    TcpListener::bind(("127.0.0.1", port))
-        .map(drop)
-        .with_context(|| {
-            format!("port {port} of 127.0.0.1 is in use: set GETVPN_CLUSTER_PORT to a free port")
-        })
+    TcpListener::bind(("127.0.0.1", port)).map(drop).with_context(|| {
+        format!("port {port} of 127.0.0.1 is in use: set GETVPN_CLUSTER_PORT to a free port")
+    })
 }
 
 /// Returns whether the host uses the unified cgroup v2 hierarchy.
@@ -153,9 +149,7 @@ pub(crate) fn create_cgroup(paths: &ClusterPaths, node: &str) -> Result<()> {
 /// Removes the cgroups of a node's pods, as a reboot does. The kubelet would spend seconds on each.
 pub(crate) fn remove_pod_cgroups(paths: &ClusterPaths, node: &str) -> Result<()> {
     let pods = Path::new(&paths.name()).join(node).join("kubepods");
-    cgroup_roots()
-        .iter()
-        .try_for_each(|root| remove_cgroup_tree(&root.join(&pods)))
+    cgroup_roots().iter().try_for_each(|root| remove_cgroup_tree(&root.join(&pods)))
 }
 
 /// Removes all of the cluster's cgroups.

@@ -61,16 +61,10 @@ pub fn write_all(images: &[Image], file: &Path) -> Result<Vec<String>> {
     let packed = images.iter().map(Image::pack).collect::<Result<Vec<_>>>()?;
     let mut by_reference = BTreeMap::<_, Vec<_>>::new();
     for (image, packed) in images.iter().zip(&packed) {
-        by_reference
-            .entry(&image.reference)
-            .or_default()
-            .push(packed.index_entry.clone());
+        by_reference.entry(&image.reference).or_default().push(packed.index_entry.clone());
     }
     let layout = br#"{"imageLayoutVersion":"1.0.0"}"#;
-    let (mut tree, mut entries) = (
-        Tree::from([blob("oci-layout", layout.to_vec())]),
-        Vec::new(),
-    );
+    let (mut tree, mut entries) = (Tree::from([blob("oci-layout", layout.to_vec())]), Vec::new());
     for (reference, variants) in by_reference {
         let mut entry = variants[0].clone();
         if variants.len() > 1 {
@@ -107,20 +101,14 @@ impl Image {
     /// Writes the image to an archive and returns its manifest digest.
     pub fn write(&self, file: &Path) -> Result<String> {
         let digests = write_all(std::slice::from_ref(self), file)?;
-        digests
-            .into_iter()
-            .next()
-            .context("the archive contains no image")
+        digests.into_iter().next().context("the archive contains no image")
     }
 
     fn pack(&self) -> Result<PackedImage> {
         let files = pack(&self.files)?;
         let content = sha256_hex(&files);
-        let (kind, layer) = if self.is_compressed {
-            ("tar+gzip", compress(&files)?)
-        } else {
-            ("tar", files)
-        };
+        let (kind, layer) =
+            if self.is_compressed { ("tar+gzip", compress(&files)?) } else { ("tar", files) };
         let architecture = self.architecture.unwrap_or_else(host_architecture);
         let config = serde_json::to_vec(&json!({
             "architecture": architecture,
@@ -202,10 +190,7 @@ mod tests {
     #[test]
     fn architectures_of_one_reference_share_an_index() {
         let file = tempfile::NamedTempFile::new().expect("a file");
-        let images = ["amd64", "arm64"].map(|it| Image {
-            architecture: Some(it),
-            ..image()
-        });
+        let images = ["amd64", "arm64"].map(|it| Image { architecture: Some(it), ..image() });
         write_all(&images, file.path()).expect("an archive");
         let read = |name: &str| -> Value {
             let mut tar = std::process::Command::new("tar");
@@ -213,10 +198,7 @@ mod tests {
             serde_json::from_str(&text.expect("an entry")).expect("JSON")
         };
         let follow = |it: &Value| {
-            read(&format!(
-                "blobs/{}",
-                it["digest"].as_str().expect("a digest").replace(':', "/")
-            ))
+            read(&format!("blobs/{}", it["digest"].as_str().expect("a digest").replace(':', "/")))
         };
         let arm = &follow(&read("index.json")["manifests"][0])["manifests"][1];
         assert_eq!(arm["platform"]["architecture"], "arm64");
@@ -236,9 +218,7 @@ mod tests {
     fn digest_depends_on_files_user_labels_and_architecture() {
         let first = image().pack().expect("packed").digest;
         let mut others = vec![image(), image(), image(), image()];
-        others[0]
-            .files
-            .insert("etc/x".to_owned(), Entry::File(0o644, Vec::new()));
+        others[0].files.insert("etc/x".to_owned(), Entry::File(0o644, Vec::new()));
         others[1].user = "0:0".to_owned();
         others[2].labels.insert("a".to_owned(), "b".to_owned());
         others[3].architecture = Some("riscv64");

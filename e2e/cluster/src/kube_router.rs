@@ -47,12 +47,7 @@ pub fn build(paths: &ClusterPaths) -> Result<()> {
     configure_go(&mut command)
         .current_dir(module_dir())
         .env("GOGC", "400")
-        .args([
-            "build",
-            "-gcflags=all=-N -l -dwarf=false",
-            "-ldflags=-s -w",
-            "-o",
-        ])
+        .args(["build", "-gcflags=all=-N -l -dwarf=false", "-ldflags=-s -w", "-o"])
         .arg(&partial);
     processes::run(&mut command).with_context(|| format!("cannot build {NAME}"))?;
     Ok(std::fs::rename(partial, binary)?)
@@ -62,8 +57,5 @@ pub(crate) fn component(paths: &ClusterPaths, node: &Node) -> Result<Component> 
     Ok(Component::new(&node.name, NAME, bin_dir(paths)?.join(NAME))
         .file_option("--kubeconfig", paths.pki_dir().join("admin.kubeconfig"))
         .option("--hostname-override", &node.name)
-        .option(
-            "--service-cluster-ip-range",
-            &IpFamilies::Ipv4.service_cidrs(),
-        ))
+        .option("--service-cluster-ip-range", &IpFamilies::Ipv4.service_cidrs()))
 }

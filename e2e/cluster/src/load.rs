@@ -27,8 +27,7 @@ pub fn load(paths: &ClusterPaths, archive: &Path) -> Result<()> {
             })
             .collect();
         loads.into_iter().try_for_each(|load| {
-            load.join()
-                .unwrap_or_else(|panic| std::panic::resume_unwind(panic))
+            load.join().unwrap_or_else(|panic| std::panic::resume_unwind(panic))
         })
     })
 }

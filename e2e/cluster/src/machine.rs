@@ -31,14 +31,9 @@ pub struct Machine {
 impl Machine {
     /// Returns the machine called `name` if it is running.
     pub fn find(records: &ProcessTable, name: &str) -> Result<Self> {
-        let init = records
-            .find(INIT_NAME, Some(name))
-            .filter(|it| it.is_alive());
+        let init = records.find(INIT_NAME, Some(name)).filter(|it| it.is_alive());
         let init = init.with_context(|| format!("machine `{name}` is not running"))?;
-        Ok(Self {
-            name: name.to_owned(),
-            init: init.clone(),
-        })
+        Ok(Self { name: name.to_owned(), init: init.clone() })
     }
 
     /// Starts a machine with `init` as PID 1. The host directories in `visible` stay accessible at
@@ -70,10 +65,8 @@ impl Machine {
         let Some(pid) = wait_for_child(parent_pid, is_init) else {
             bail!("machine {name} failed to start: {}", tail_file(&log, 10));
         };
-        let machine = Self {
-            name: name.to_owned(),
-            init: Process::from_pid(INIT_NAME, Some(name), pid)?,
-        };
+        let machine =
+            Self { name: name.to_owned(), init: Process::from_pid(INIT_NAME, Some(name), pid)? };
         records.insert(machine.init.clone())?;
         run(machine.enter().args(["hostname", name]))?;
         Ok(machine)

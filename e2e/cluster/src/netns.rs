@@ -36,10 +36,7 @@ pub(crate) fn ensure_available(paths: &ClusterPaths, machines: &[String]) -> Res
                 path.display()
             );
         }
-        println!(
-            "removing stale network namespace {} left by a stopped cluster",
-            path.display()
-        );
+        println!("removing stale network namespace {} left by a stopped cluster", path.display());
         unregister(paths, std::slice::from_ref(machine))?;
     }
     Ok(())

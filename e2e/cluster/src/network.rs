@@ -29,10 +29,7 @@ pub(crate) const OVERLAY_MTU: u16 = 1450;
 pub(crate) fn create_bridge(control: &Machine, families: IpFamilies) -> Result<()> {
     ip(control, "link set lo up")?;
     // Without an address of its own, the bridge would change its MAC address with its ports.
-    ip(
-        control,
-        &format!("link add {WIRE_BRIDGE} address 02:00:00:00:01:00 type bridge"),
-    )?;
+    ip(control, &format!("link add {WIRE_BRIDGE} address 02:00:00:00:01:00 type bridge"))?;
     // Disable snooping so that multicast is flooded, because this network has no IGMP querier.
     let flood = format!("link set {WIRE_BRIDGE} type bridge mcast_snooping 0");
     ip(control, &flood)?;
@@ -43,15 +40,8 @@ pub(crate) fn create_bridge(control: &Machine, families: IpFamilies) -> Result<(
 }
 
 fn add_wire_address(machine: &Machine, address: IpAddr, device: &str) -> Result<()> {
-    let suffix = if address.is_ipv4() {
-        "/24"
-    } else {
-        "/64 nodad"
-    };
-    ip(
-        machine,
-        &format!("address add {address}{suffix} dev {device}"),
-    )
+    let suffix = if address.is_ipv4() { "/24" } else { "/64 nodad" };
+    ip(machine, &format!("address add {address}{suffix} dev {device}"))
 }
 
 /// Connects a node to the `wire` bridge and adds the routes between pod subnets.
@@ -67,20 +57,13 @@ pub(crate) fn connect_node(
     run(machine.enter().args(["sh", "-ec", sysctls]))
         .with_context(|| format!("cannot enable packet forwarding on {}", node.name))?;
     let (port, pid) = (&node.bridge_port, machine.init.pid);
-    ip(
-        control,
-        &format!("link add {port} type veth peer name eth0 netns {pid}"),
-    )?;
+    ip(control, &format!("link add {port} type veth peer name eth0 netns {pid}"))?;
     ip(control, &format!("link set {port} master {WIRE_BRIDGE} up"))?;
     ip(machine, "link set lo up")?;
     // A node keeps its MAC address when it reboots.
     let mac = node.bridge_port.replace("node-", "02:00:00:00:01:0");
     ip(machine, &format!("link set eth0 address {mac} up"))?;
-    for (subnet, router) in node
-        .subnets
-        .iter()
-        .zip(topology.families.control_plane_ips())
-    {
+    for (subnet, router) in node.subnets.iter().zip(topology.families.control_plane_ips()) {
         let route = format!("{} via {}", subnet.pod_cidr, subnet.address);
         ip(control, &format!("route add {route} dev {WIRE_BRIDGE}"))?;
         add_wire_address(machine, subnet.address, "eth0")?;
@@ -91,14 +74,9 @@ pub(crate) fn connect_node(
     if topology.like == ClusterFlavor::Production {
         return create_overlay(machine, node, others);
     }
-    others
-        .flat_map(|other| &other.subnets)
-        .try_for_each(|subnet| {
-            ip(
-                machine,
-                &format!("route add {} via {}", subnet.pod_cidr, subnet.address),
-            )
-        })
+    others.flat_map(|other| &other.subnets).try_for_each(|subnet| {
+        ip(machine, &format!("route add {} via {}", subnet.pod_cidr, subnet.address))
+    })
 }
 
 /// Routes the other nodes' pod subnets through a VXLAN device. As with Flannel, the device has the
@@ -117,22 +95,13 @@ fn create_overlay<'a>(
             mac(node)
         ),
     )?;
-    ip(
-        machine,
-        &format!("address add {}/32 dev overlay", address(node)),
-    )?;
+    ip(machine, &format!("address add {}/32 dev overlay", address(node)))?;
     for other in others {
         let (mac, next_hop) = (mac(other), address(other));
+        ip(machine, &format!("neighbour add {next_hop} lladdr {mac} dev overlay"))?;
         ip(
             machine,
-            &format!("neighbour add {next_hop} lladdr {mac} dev overlay"),
-        )?;
-        ip(
-            machine,
-            &format!(
-                "route add {} via {next_hop} dev overlay onlink",
-                other.primary().pod_cidr
-            ),
+            &format!("route add {} via {next_hop} dev overlay onlink", other.primary().pod_cidr),
         )?;
         run(machine
             .enter()
@@ -152,11 +121,7 @@ pub(crate) fn disconnect_node(control: &Machine, node: &Node) -> Result<()> {
 
 /// Attaches a node's port to the `wire` bridge, or detaches it. The node's link stays up.
 pub fn set_attached(control: &Machine, node: &Node, is_attached: bool) -> Result<()> {
-    let master = if is_attached {
-        &format!("master {WIRE_BRIDGE}")
-    } else {
-        "nomaster"
-    };
+    let master = if is_attached { &format!("master {WIRE_BRIDGE}") } else { "nomaster" };
     ip(control, &format!("link set {} {master}", node.bridge_port))
 }
 

@@ -46,10 +46,7 @@ pub(crate) fn write_config_files(
     }
     files::write(&directory.join("containerd.toml"), containerd_config(paths))?;
     let write = |file: PathBuf, settings: Value| files::write(&file, format!("{settings:#}"));
-    write(
-        networks.join("10-pods.conflist"),
-        cni_config(node, topology.like),
-    )?;
+    write(networks.join("10-pods.conflist"), cni_config(node, topology.like))?;
     let kubelet = kubelet_config(paths, node, topology);
     write(directory.join("kubelet.yaml"), kubelet)?;
     let proxy = kube_proxy_config(paths, node, topology);
@@ -137,9 +134,8 @@ fn cni_config(node: &Node, flavor: ClusterFlavor) -> Value {
     plugin["ipMasq"] = json!(false);
     plugin["ipam"]["type"] = json!("host-local");
     let ranges = node.subnets.iter();
-    plugin["ipam"]["ranges"] = ranges
-        .map(|it| json!([{"subnet": it.pod_cidr, "gateway": it.gateway}]))
-        .collect();
+    plugin["ipam"]["ranges"] =
+        ranges.map(|it| json!([{"subnet": it.pod_cidr, "gateway": it.gateway}])).collect();
     json!({ "cniVersion": "1.0.0", "name": "pods", "plugins": [plugin] })
 }
 

@@ -54,11 +54,7 @@ impl ClusterPaths {
             Some(cache) => cache,
             None => user_cache_dir()?.join("getvpn"),
         };
-        let mut paths = Self {
-            state,
-            cache,
-            port: 0,
-        };
+        let mut paths = Self { state, cache, port: 0 };
         check_name(&paths.name())?;
         paths.port = match std::env::var("GETVPN_CLUSTER_PORT") {
             Ok(text) => text
@@ -86,10 +82,7 @@ impl ClusterPaths {
     /// Returns the cluster name, which is the last component of the state directory. Clusters with
     /// different names can run concurrently.
     pub fn name(&self) -> String {
-        self.state
-            .file_name()
-            .map(|name| name.to_string_lossy().into_owned())
-            .unwrap_or_default()
+        self.state.file_name().map(|name| name.to_string_lossy().into_owned()).unwrap_or_default()
     }
 
     /// Returns the path of the admin kubeconfig for use from the host.

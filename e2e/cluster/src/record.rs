@@ -44,10 +44,7 @@ impl Process {
     }
 
     fn record(&self) -> ProcessRecord {
-        ProcessRecord {
-            pid: self.pid,
-            start_time: self.start_time,
-        }
+        ProcessRecord { pid: self.pid, start_time: self.start_time }
     }
 
     /// Returns whether this is a machine's init process.
@@ -70,9 +67,7 @@ impl Process {
     pub fn resume(&self) -> Result<()> {
         let stat = ProcStat::read(self.pid.cast_unsigned());
         let parent = stat.and_then(|stat| ProcessRecord::from_pid(stat.parent.cast_signed()));
-        parent
-            .context("the process has exited")?
-            .send_signal(Signal::SIGCONT)?;
+        parent.context("the process has exited")?.send_signal(Signal::SIGCONT)?;
         self.signal(Signal::SIGCONT)
     }
 
@@ -115,8 +110,7 @@ impl ProcessTable {
 
     /// Adds `process`, replacing any record with the same name and machine, and saves the table.
     pub fn insert(&mut self, process: Process) -> Result<()> {
-        self.processes
-            .retain(|old| old.name != process.name || old.machine != process.machine);
+        self.processes.retain(|old| old.name != process.name || old.machine != process.machine);
         self.processes.push(process);
         files::write_atomic(&self.file, &serde_json::to_vec_pretty(self)?)
     }
@@ -145,10 +139,7 @@ mod tests {
         let reloaded = ProcessTable::read(&directory).expect("written");
         let pids: Vec<i32> = reloaded.all().iter().map(|process| process.pid).collect();
         assert_eq!(pids, [2, 3]);
-        assert_eq!(
-            reloaded.find("kubelet", Some("node-1")).map(|p| p.pid),
-            Some(3)
-        );
+        assert_eq!(reloaded.find("kubelet", Some("node-1")).map(|p| p.pid), Some(3));
         fs::remove_dir_all(directory).expect("removed");
     }
 }

@@ -45,10 +45,8 @@ fn watch_services(paths: &ClusterPaths) -> Result<()> {
     let ((sender, events), mut watches) = (mpsc::channel(), Vec::new());
     for resource in ["api/v1/services", "apis/discovery.k8s.io/v1/endpointslices"] {
         let url = format!("/{resource}?watch=true&timeoutSeconds=31536000");
-        let mut watch = kubectl(paths)?
-            .args(["get", "--raw", &url])
-            .stdout(Stdio::piped())
-            .spawn()?;
+        let mut watch =
+            kubectl(paths)?.args(["get", "--raw", &url]).stdout(Stdio::piped()).spawn()?;
         let lines = BufReader::new(watch.stdout.take().context("kubectl has no stdout")?).lines();
         watches.push(watch);
         let sender = sender.clone();
@@ -85,9 +83,7 @@ fn items(array: &Value) -> impl Iterator<Item = &Value> {
 }
 
 fn socket_address(address: &Value, port: &Value) -> Option<SocketAddrV4> {
-    format!("{}:{}", address.as_str()?, port["port"])
-        .parse()
-        .ok()
+    format!("{}:{}", address.as_str()?, port["port"]).parse().ok()
 }
 
 /// Builds a translation for each Service port. `objects` has Services and EndpointSlices.
@@ -113,13 +109,13 @@ fn build_translations(objects: &BTreeMap<String, Value>) -> Vec<Translation> {
                 .filter(is_own)
                 .flat_map(|slice| ready_endpoints(slice, port))
                 .collect();
-            translations.extend(socket_address(&spec["clusterIP"], port).map(|service| {
-                Translation {
+            translations.extend(
+                socket_address(&spec["clusterIP"], port).map(|service| Translation {
                     protocol,
                     service,
                     endpoints,
-                }
-            }));
+                }),
+            );
         }
     }
     translations

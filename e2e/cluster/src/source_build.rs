@@ -87,26 +87,19 @@ pub(crate) fn build(paths: &ClusterPaths) -> Result<PathBuf> {
 }
 
 fn has_all_binaries(directory: &Path) -> bool {
-    PACKAGES
-        .iter()
-        .all(|package| directory.join(binary_name(package)).is_file())
+    PACKAGES.iter().all(|package| directory.join(binary_name(package)).is_file())
 }
 
 fn compile(go: &Path, out_dir: &Path) -> Result<()> {
     let start = Instant::now();
-    let names: Vec<&str> = PACKAGES
-        .iter()
-        .map(|package| binary_name(package))
-        .collect();
+    let names: Vec<&str> = PACKAGES.iter().map(|package| binary_name(package)).collect();
     println!(
         "Kubernetes: building {} (needed once; takes 10 to 20 minutes on two cores)",
         names.join(", ")
     );
     run(configure_go(Command::new(go).args(["mod", "download"])))
         .context("cannot download the Go modules")?;
-    let list = run(configure_go(
-        Command::new(go).args(["list", "-deps"]).args(PACKAGES),
-    ))?;
+    let list = run(configure_go(Command::new(go).args(["list", "-deps"]).args(PACKAGES)))?;
     let total = list.lines().count();
     println!(
         "Kubernetes: downloaded modules in {} s; {total} packages to compile",
@@ -154,9 +147,7 @@ fn compile(go: &Path, out_dir: &Path) -> Result<()> {
         }
         std::thread::sleep(Duration::from_millis(100));
     };
-    let output = reader
-        .and_then(|reader| reader.join().ok())
-        .unwrap_or_default();
+    let output = reader.and_then(|reader| reader.join().ok()).unwrap_or_default();
     if !status.success() {
         bail!("failed to build Kubernetes:\n{}", last_lines(&output, 20));
     }
@@ -169,10 +160,7 @@ fn linker_flags() -> String {
     let mut numbers = KUBERNETES_VERSION.trim_start_matches('v').split('.');
     let major = numbers.next().unwrap_or_default();
     let minor = numbers.next().unwrap_or_default();
-    for package in [
-        "k8s.io/component-base/version",
-        "k8s.io/client-go/pkg/version",
-    ] {
+    for package in ["k8s.io/component-base/version", "k8s.io/client-go/pkg/version"] {
         flags.push_str(&format!(
             " -X {package}.gitVersion={KUBERNETES_VERSION} -X {package}.gitMajor={major} -X {package}.gitMinor={minor} -X {package}.gitTreeState=clean"
         ));
@@ -216,11 +204,7 @@ pub(crate) fn find_go() -> Result<PathBuf> {
     let output = run(Command::new(&go).args(["env", "GOVERSION"]))?;
     match parse_go_version(&output) {
         Some(found) if found >= MIN_GO_VERSION => Ok(go),
-        _ => bail!(
-            "{} has unsupported version {}. {remedy}",
-            go.display(),
-            output.trim()
-        ),
+        _ => bail!("{} has unsupported version {}. {remedy}", go.display(), output.trim()),
     }
 }
 
@@ -255,11 +239,7 @@ mod tests {
 
     #[test]
     fn output_dir_is_deterministic() {
-        let paths = ClusterPaths {
-            state: "/s".into(),
-            cache: "/c".into(),
-            port: 1,
-        };
+        let paths = ClusterPaths { state: "/s".into(), cache: "/c".into(), port: 1 };
         let first = output_dir(&paths).expect("sources");
         assert!(first.starts_with("/c/cluster"));
         assert_eq!(output_dir(&paths).expect("sources"), first);

@@ -43,23 +43,20 @@ pub(crate) fn build_pause_binary(paths: &ClusterPaths) -> Result<PathBuf> {
 /// Writes the pause and CoreDNS image archives and returns their paths.
 pub(crate) fn pack(paths: &ClusterPaths, pause: &Path, coredns: &Path) -> Result<Vec<PathBuf>> {
     let images = paths.state.join("images");
-    [
-        (PAUSE_IMAGE, "pause", pause),
-        (COREDNS_IMAGE, "coredns", coredns),
-    ]
-    .into_iter()
-    .map(|(reference, name, binary)| {
-        let content = files::read(binary)?;
-        let image = Image {
-            reference: reference.to_owned(),
-            files: Tree::from([(name.to_owned(), Entry::File(0o755, content))]),
-            entry_point: vec![format!("/{name}")],
-            user: NONROOT_USER.to_owned(),
-            ..Image::default()
-        };
-        let file = images.join(format!("{name}.tar"));
-        image.write(&file)?;
-        Ok(file)
-    })
-    .collect()
+    [(PAUSE_IMAGE, "pause", pause), (COREDNS_IMAGE, "coredns", coredns)]
+        .into_iter()
+        .map(|(reference, name, binary)| {
+            let content = files::read(binary)?;
+            let image = Image {
+                reference: reference.to_owned(),
+                files: Tree::from([(name.to_owned(), Entry::File(0o755, content))]),
+                entry_point: vec![format!("/{name}")],
+                user: NONROOT_USER.to_owned(),
+                ..Image::default()
+            };
+            let file = images.join(format!("{name}.tar"));
+            image.write(&file)?;
+            Ok(file)
+        })
+        .collect()
 }

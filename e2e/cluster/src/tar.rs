@@ -57,11 +57,7 @@ pub fn pack(tree: &Tree) -> Result<Vec<u8>> {
         if let Entry::Link(target) = entry {
             header.set_link_name(target)?;
         }
-        let name = if kind == EntryType::Directory {
-            format!("{path}/")
-        } else {
-            path.clone()
-        };
+        let name = if kind == EntryType::Directory { format!("{path}/") } else { path.clone() };
         let too_long = || format!("`{path}` is too long for an archive");
         header.set_path(name).with_context(too_long)?;
         header.set_cksum();
@@ -96,10 +92,7 @@ mod tests {
     fn archive_is_readable_by_tar_and_independent_of_insertion_order() {
         let long = format!("{}/{}/program", "a".repeat(90), "b".repeat(60));
         let entries = [
-            (
-                "usr/bin/tool".to_owned(),
-                Entry::File(0o755, b"tool".to_vec()),
-            ),
+            ("usr/bin/tool".to_owned(), Entry::File(0o755, b"tool".to_vec())),
             ("etc/group".to_owned(), Entry::File(0o644, vec![b'x'; 513])),
             ("lib".to_owned(), Entry::Link("usr/lib".to_owned())),
             ("tmp".to_owned(), Entry::Directory(0o1777)),
@@ -112,10 +105,7 @@ mod tests {
         let file = std::env::temp_dir().join(format!("getvpn-tar-{}.tar", std::process::id()));
         std::fs::write(&file, &forward).expect("written");
         let list = processes::run(
-            Command::new("tar")
-                .env("TZ", "UTC")
-                .args(["--numeric-owner", "-tvf"])
-                .arg(&file),
+            Command::new("tar").env("TZ", "UTC").args(["--numeric-owner", "-tvf"]).arg(&file),
         )
         .expect("tar reads it");
         std::fs::remove_file(&file).expect("removed");
@@ -126,21 +116,15 @@ mod tests {
             "{list}"
         );
         assert!(
-            lines
-                .iter()
-                .any(|line| line.contains(" 513 ") && line.ends_with("etc/group")),
+            lines.iter().any(|line| line.contains(" 513 ") && line.ends_with("etc/group")),
             "{list}"
         );
         assert!(
-            lines
-                .iter()
-                .any(|line| line.starts_with('l') && line.ends_with("lib -> usr/lib")),
+            lines.iter().any(|line| line.starts_with('l') && line.ends_with("lib -> usr/lib")),
             "{list}"
         );
         assert!(
-            lines
-                .iter()
-                .any(|line| line.starts_with("drwxrwxrwt") && line.ends_with("tmp/")),
+            lines.iter().any(|line| line.starts_with("drwxrwxrwt") && line.ends_with("tmp/")),
             "{list}"
         );
         assert!(lines.iter().any(|line| line.ends_with(&long)), "{list}");

@@ -43,12 +43,7 @@ impl ClusterTopology {
 
     /// Returns the node with the given 1-based number.
     pub fn node(self, number: u8) -> Node {
-        Node::from_number(
-            self.skipped_nodes + number,
-            self.pods,
-            self.like,
-            self.families,
-        )
+        Node::from_number(self.skipped_nodes + number, self.pods, self.like, self.families)
     }
 
     /// Returns the names of the control plane machine and all nodes.

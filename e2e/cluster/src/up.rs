@@ -61,10 +61,7 @@ pub fn up(paths: &ClusterPaths, options: &UpOptions) -> Result<()> {
     host::check_prerequisites(paths)?;
     let max_nodes = 9 - options.skipped_nodes;
     if !(1..=max_nodes).contains(&options.nodes) {
-        bail!(
-            "invalid node count {}: must be from 1 to {max_nodes}",
-            options.nodes
-        );
+        bail!("invalid node count {}: must be from 1 to {max_nodes}", options.nodes);
     }
     options.versions.install(paths)?;
     let pause = standard_images::build_pause_binary(paths)?;
@@ -85,10 +82,8 @@ pub fn up(paths: &ClusterPaths, options: &UpOptions) -> Result<()> {
     }
     if let Some(old) = ClusterTopology::read(paths)? {
         let records = ProcessTable::read(&paths.state)?;
-        let all_running = old
-            .machine_names()
-            .iter()
-            .all(|name| Machine::find(&records, name).is_ok());
+        let all_running =
+            old.machine_names().iter().all(|name| Machine::find(&records, name).is_ok());
         if all_running {
             let reject = |description: String| {
                 bail!(
@@ -104,10 +99,7 @@ pub fn up(paths: &ClusterPaths, options: &UpOptions) -> Result<()> {
             if options.flavor.is_some_and(|flavor| flavor != old.like) {
                 return reject(format!("of flavor `{}`", old.like.name()));
             }
-            if options
-                .families
-                .is_some_and(|families| families != old.families)
-            {
+            if options.families.is_some_and(|families| families != old.families) {
                 return reject(format!("with IP families `{}`", old.families.name()));
             }
             if ![Versions::Current, old.versions].contains(&options.versions) {
@@ -116,10 +108,7 @@ pub fn up(paths: &ClusterPaths, options: &UpOptions) -> Result<()> {
             if options.socket_lb && crun::path(paths).is_some() {
                 return reject("that was created without `--socket-lb`".to_owned());
             }
-            topology = ClusterTopology {
-                port: paths.port,
-                ..old
-            };
+            topology = ClusterTopology { port: paths.port, ..old };
         } else {
             println!("removing the leftovers of a stopped cluster");
             down::down_locked(paths)?;
@@ -142,11 +131,8 @@ pub fn up(paths: &ClusterPaths, options: &UpOptions) -> Result<()> {
             print_progress(start, &format!("{} is running", component.log_name()));
         })?;
     }
-    let images = standard_images::pack(
-        paths,
-        &pause,
-        &binaries::cluster_bin_dir(paths)?.join("coredns"),
-    )?;
+    let images =
+        standard_images::pack(paths, &pause, &binaries::cluster_bin_dir(paths)?.join("coredns"))?;
     for image in images {
         load::load(paths, &image)?;
     }
@@ -275,10 +261,7 @@ pub fn restart_component(paths: &ClusterPaths, machine: &str, name: &str) -> Res
     let mut all = components(paths, topology)?.into_iter();
     let component = all.find(|it| it.machine == machine && it.name == name);
     let component = component.with_context(|| format!("{machine} has no {name}"))?;
-    records
-        .find(name, Some(machine))
-        .map(Process::kill)
-        .transpose()?;
+    records.find(name, Some(machine)).map(Process::kill).transpose()?;
     let machine = Machine::find(&records, machine)?;
     component.start(paths, &mut records, &machine).map(drop)
 }
@@ -294,10 +277,8 @@ fn start_helper(
     if records.find(name, None).is_some_and(Process::is_alive) {
         return Ok(false);
     }
-    let (program, arguments) = options
-        .helper_command
-        .split_first()
-        .context("the helper command is empty")?;
+    let (program, arguments) =
+        options.helper_command.split_first().context("the helper command is empty")?;
     let mut command = Command::new("setsid");
     command
         .arg(program)

@@ -68,10 +68,7 @@ fn watch(
         .stdout(Stdio::piped())
         .spawn()
         .context("cannot start kubectl")?;
-    let output = child
-        .stdout
-        .take()
-        .context("cannot open kubectl's stdout")?;
+    let output = child.stdout.take().context("cannot open kubectl's stdout")?;
     for object in serde_json::Deserializer::from_reader(BufReader::new(output)).into_iter() {
         let object: Value = object.context("cannot parse kubectl's output as JSON")?;
         for _ in 0..MAX_ATTEMPTS {
@@ -105,20 +102,13 @@ fn requested_resize(claim: &Value) -> Option<&str> {
 
 /// Expands a volume. A directory has no size limit, so only the recorded capacity needs updating.
 fn expand_volume(paths: &ClusterPaths, claim: &Value, size: &str) -> Result<()> {
-    let (volume, meta) = (
-        str_or_empty(&claim["spec"]["volumeName"]),
-        &claim["metadata"],
-    );
+    let (volume, meta) = (str_or_empty(&claim["spec"]["volumeName"]), &claim["metadata"]);
     let capacity = json!({ "capacity": { "storage": size } });
     let spec = json!({ "spec": capacity }).to_string();
     run(kubectl(paths)?.args(["patch", "persistentvolume", volume, "--patch", &spec]))?;
     let status = json!({ "status": capacity }).to_string();
     run(kubectl(paths)?
-        .args([
-            "patch",
-            "persistentvolumeclaim",
-            str_or_empty(&meta["name"]),
-        ])
+        .args(["patch", "persistentvolumeclaim", str_or_empty(&meta["name"])])
         .args(["--namespace", str_or_empty(&meta["namespace"])])
         .args(["--subresource=status", "--patch", &status]))?;
     Ok(())
@@ -259,11 +249,7 @@ mod tests {
 
     #[test]
     fn provisions_requested_size_on_selected_node() {
-        let paths = ClusterPaths {
-            state: "/s".into(),
-            cache: "/c".into(),
-            port: 1,
-        };
+        let paths = ClusterPaths { state: "/s".into(), cache: "/c".into(), port: 1 };
         let volume = volume_for(&paths, &claim()).expect("volume");
         let spec = &volume["spec"];
         assert_eq!(spec["local"]["path"], "/s/volumes/pvc-u-1");
@@ -275,11 +261,7 @@ mod tests {
 
     #[test]
     fn skips_bound_deleted_unscheduled_and_other_class_claims() {
-        let paths = ClusterPaths {
-            state: "/s".into(),
-            cache: "/c".into(),
-            port: 1,
-        };
+        let paths = ClusterPaths { state: "/s".into(), cache: "/c".into(), port: 1 };
         for (pointer, value) in [
             ("/status/phase", json!("Bound")),
             ("/metadata/deletionTimestamp", json!("2026-01-01T00:00:00Z")),
@@ -317,10 +299,7 @@ mod tests {
         assert!(is_reclaimable(&released));
         for (pointer, value) in [
             ("/status/phase", "Bound"),
-            (
-                "/metadata/annotations/pv.kubernetes.io~1provisioned-by",
-                "other",
-            ),
+            ("/metadata/annotations/pv.kubernetes.io~1provisioned-by", "other"),
             ("/spec/persistentVolumeReclaimPolicy", "Retain"),
             ("/metadata/name", "pvc-/../.."),
         ] {

@@ -86,10 +86,8 @@ fn write_row(text: &mut String, argument: &Arg) {
     } else {
         format!("`{}`", defaults.join(","))
     };
-    let mut meaning = argument
-        .get_help()
-        .map(|help| escape_markdown(&help.to_string()))
-        .unwrap_or_default();
+    let mut meaning =
+        argument.get_help().map(|help| escape_markdown(&help.to_string())).unwrap_or_default();
     let choices: Vec<String> = argument
         .get_possible_values()
         .iter()
@@ -106,7 +104,5 @@ fn write_row(text: &mut String, argument: &Arg) {
 }
 
 fn escape_markdown(text: &str) -> String {
-    text.replace('|', "\\|")
-        .replace('<', "&lt;")
-        .replace('\n', " ")
+    text.replace('|', "\\|").replace('<', "&lt;").replace('\n', " ")
 }

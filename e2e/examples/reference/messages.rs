@@ -62,15 +62,7 @@ pub(crate) fn page() -> String {
 }
 
 fn write_row(text: &mut String, message: &Message) {
-    let Message {
-        code,
-        severity,
-        text: description,
-        advice,
-        cisco,
-        kubernetes,
-        ..
-    } = message;
+    let Message { code, severity, text: description, advice, cisco, kubernetes, .. } = message;
     let _ = writeln!(
         text,
         "| `{code}` | {severity:?} | {description} | {advice} | {cisco} | {kubernetes} |"

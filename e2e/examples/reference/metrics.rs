@@ -22,10 +22,8 @@ pub(crate) fn page() -> Result<String> {
         ("Group member", exposition::member()?),
         ("Operator", exposition::operator()?),
     ] {
-        let _ = write!(
-            text,
-            "\n## {title}\n\n| Name | Kind | Labels | Meaning |\n|---|---|---|---|\n"
-        );
+        let _ =
+            write!(text, "\n## {title}\n\n| Name | Kind | Labels | Meaning |\n|---|---|---|---|\n");
         for (name, metric) in &metrics {
             write_row(&mut text, name, metric);
         }
@@ -34,16 +32,7 @@ pub(crate) fn page() -> Result<String> {
 }
 
 fn write_row(text: &mut String, name: &str, metric: &Metric) {
-    let labels: Vec<String> = metric
-        .labels
-        .iter()
-        .map(|label| format!("`{label}`"))
-        .collect();
-    let _ = writeln!(
-        text,
-        "| `{name}` | {} | {} | {} |",
-        metric.kind,
-        labels.join(", "),
-        metric.help
-    );
+    let labels: Vec<String> = metric.labels.iter().map(|label| format!("`{label}`")).collect();
+    let _ =
+        writeln!(text, "| `{name}` | {} | {} | {} |", metric.kind, labels.join(", "), metric.help);
 }

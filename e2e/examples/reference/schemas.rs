@@ -13,14 +13,8 @@ const HEADER: &str =
 
 pub(crate) fn pages() -> [(&'static str, String); 3] {
     [
-        (
-            "gm-yaml.md",
-            file_page::<MemberConfig>("gm.yaml", "gm-sidecar"),
-        ),
-        (
-            "keyserver-yaml.md",
-            file_page::<KeyServerConfig>("keyserver.yaml", "keyserver"),
-        ),
+        ("gm-yaml.md", file_page::<MemberConfig>("gm.yaml", "gm-sidecar")),
+        ("keyserver-yaml.md", file_page::<KeyServerConfig>("keyserver.yaml", "keyserver")),
         ("admin-api.md", api_page()),
     ]
 }
@@ -90,9 +84,7 @@ fn render_type(schema: &Value) -> String {
     }
     text += "\n\n| Value | Type | Default | Meaning |\n|---|---|---|---|\n";
     for variant in elements(&schema["oneOf"]).chain([schema]) {
-        let names = elements(&variant["enum"])
-            .chain([&variant["const"]])
-            .filter_map(Value::as_str);
+        let names = elements(&variant["enum"]).chain([&variant["const"]]).filter_map(Value::as_str);
         text.extend(names.map(|name| format!("| `{name}` | | | {} |\n", description(variant))));
         for (name, content) in variant["properties"].as_object().into_iter().flatten() {
             text += &format!("| `{name}` | object | | {} |\n", description(variant));
@@ -125,11 +117,7 @@ fn type_name(schema: &Value) -> String {
     if let Some((_, name)) = schema["$ref"].as_str().and_then(|it| it.rsplit_once('/')) {
         return format!("[{name}](#{})", name.to_lowercase());
     }
-    match elements(&schema["type"])
-        .next()
-        .unwrap_or(&schema["type"])
-        .as_str()
-    {
+    match elements(&schema["type"]).next().unwrap_or(&schema["type"]).as_str() {
         Some("array") if schema["prefixItems"].is_array() => "pair".to_owned(),
         Some("array") => format!("list of {}", type_name(&schema["items"])),
         Some("null") => String::new(),

@@ -48,15 +48,10 @@ pub fn key_server() -> Result<Metrics> {
 
 fn key_server_registry() -> Arc<Registry> {
     let (metrics, registry) = keyserver::metrics::Metrics::new();
-    let group = GroupLabel {
-        group: String::from("voice"),
-    };
+    let group = GroupLabel { group: String::from("voice") };
     metrics.update_voter_metrics(Some((2, 1)));
     metrics.update_peer_metrics(&[(String::from("voice-ks-1"), TrafficStats::default())]);
-    let info = GroupInfoLabel {
-        group: String::from("voice"),
-        group_id: 7,
-    };
+    let info = GroupInfoLabel { group: String::from("voice"), group_id: 7 };
     metrics.group_info.get_or_create(&info).set(1);
     for gauge in [
         &metrics.members,
@@ -104,22 +99,13 @@ pub fn operator() -> Result<Metrics> {
 
 fn operator_registry() -> Arc<Registry> {
     let (metrics, registry) = operator::metrics::Metrics::new(|_| {});
-    let kind = ResourceKindLabel {
-        kind: "GetVpnGroup",
-    };
+    let kind = ResourceKindLabel { kind: "GetVpnGroup" };
     metrics.reconcile_seconds.get_or_create(&kind).observe(1.0);
     metrics.applies.get_or_create(&kind).inc();
-    let enrolment = EnrolmentLabel {
-        request: "enrol",
-        outcome: "Accepted",
-    };
+    let enrolment = EnrolmentLabel { request: "enrol", outcome: "Accepted" };
     metrics
         .traffic
-        .get_or_create(&operator::metrics::TrafficLabels::new(
-            "shop",
-            "api",
-            "encrypted",
-        ))
+        .get_or_create(&operator::metrics::TrafficLabels::new("shop", "api", "encrypted"))
         .inc();
     metrics.enrolments.get_or_create(&enrolment).inc();
     let member = r#"{"metadata": {"namespace": "shop"}, "spec": {"groupRef": {"name": "wan"}}}"#;
@@ -154,16 +140,12 @@ fn parse(text: &str) -> Result<Metrics> {
     let mut families: BTreeMap<String, Metric> = BTreeMap::new();
     for line in text.lines() {
         if let Some(help) = line.strip_prefix("# HELP ") {
-            let (name, help) = help
-                .split_once(' ')
-                .context("HELP line has no description")?;
+            let (name, help) = help.split_once(' ').context("HELP line has no description")?;
             current = name.to_owned();
             let family = families.entry(current.clone()).or_default();
             family.help = help.trim_end_matches('.').to_owned();
         } else if let Some(kind) = line.strip_prefix("# TYPE ") {
-            let (name, kind) = kind
-                .split_once(' ')
-                .context("TYPE line has no metric type")?;
+            let (name, kind) = kind.split_once(' ').context("TYPE line has no metric type")?;
             let family = families.get_mut(name).context("TYPE without HELP")?;
             family.kind = kind.to_owned();
         } else if !line.starts_with('#') {
@@ -172,9 +154,7 @@ fn parse(text: &str) -> Result<Metrics> {
                 .context("sample precedes the HELP line of its metric family")?;
             let (name, labels) = parse_sample(line);
             family.series.insert(name);
-            family
-                .labels
-                .extend(labels.into_iter().filter(|label| label != "le"));
+            family.labels.extend(labels.into_iter().filter(|label| label != "le"));
         }
     }
     for (name, family) in families {

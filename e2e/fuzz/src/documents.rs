@@ -20,10 +20,7 @@ fn read_examples(directory: &str) -> Vec<Vec<u8>> {
         .join(directory)
         .read_dir()
         .expect("examples");
-    entries
-        .flatten()
-        .flat_map(|entry| std::fs::read(entry.path()))
-        .collect()
+    entries.flatten().flat_map(|entry| std::fs::read(entry.path())).collect()
 }
 
 /// A fixed Ed25519 key, and a leaf, intermediate and root certificate that all use it.
@@ -73,10 +70,8 @@ pub(crate) fn certificate(input: &[u8]) {
     let verified = TrustAnchors::new([root])
         .and_then(|anchors| anchors.verify_chain(&[&leaf, &intermediate], 1_800_000_000));
     // Subjects and errors are logged.
-    for result in [
-        verified.map(|peer| peer.subject().to_owned()),
-        certificate::parse_subject(der),
-    ] {
+    for result in [verified.map(|peer| peer.subject().to_owned()), certificate::parse_subject(der)]
+    {
         let text = result.unwrap_or_else(|error| error.to_string());
         assert!(!text.contains(char::is_control), "{text:?}");
     }
@@ -98,11 +93,8 @@ pub(crate) fn admission(input: &[u8]) {
             "spec": {"groupRef": {"name": "wan"}, "placement": placement, "podSelector": {"matchLabels": {"app": placement}}},
         }));
         let group = "{apiVersion: getvpn.dev/v1alpha1, kind: GetVpnGroup, metadata: {name: wan}, spec: {groupID: 1, keyServers: {}}}";
-        crds::load(
-            "resources",
-            &format!("{group}\n---\n{}\n---\n{}", members[0], members[1]),
-        )
-        .expect("valid")
+        crds::load("resources", &format!("{group}\n---\n{}\n---\n{}", members[0], members[1]))
+            .expect("valid")
     });
     let Ok(review) = operator::webhook::admission_review::parse(input) else {
         return;
@@ -119,11 +111,8 @@ pub(crate) fn admission(input: &[u8]) {
         node_selector: Default::default(),
         operator: None,
     };
-    let index = ResourceIndex::new(
-        &RESOURCES.groups,
-        &RESOURCES.security_associations,
-        &RESOURCES.members,
-    );
+    let index =
+        ResourceIndex::new(&RESOURCES.groups, &RESOURCES.security_associations, &RESOURCES.members);
     let _ = decide_injection(&review["request"]["object"], &index, &template);
 }
 
@@ -137,9 +126,7 @@ pub(crate) fn admission_seeds() -> Vec<Vec<u8>> {
             },
         }}})
     };
-    ["Sidecar", "Node"]
-        .map(|app| review(app).to_string().into_bytes())
-        .into()
+    ["Sidecar", "Node"].map(|app| review(app).to_string().into_bytes()).into()
 }
 
 pub(crate) fn manifest(input: &[u8]) {
@@ -152,12 +139,9 @@ pub(crate) fn manifest(input: &[u8]) {
             &all.security_associations,
             &all.members,
         )),
-        Err(errors) => assert!(
-            !errors
-                .to_string()
-                .lines()
-                .any(|line| line.contains(char::is_control))
-        ),
+        Err(errors) => {
+            assert!(!errors.to_string().lines().any(|line| line.contains(char::is_control)))
+        }
     }
 }
 
@@ -168,26 +152,18 @@ pub(crate) fn manifest_seeds() -> Vec<Vec<u8>> {
             .filter(|line| !line.trim_ascii().starts_with(b"#"));
         lines.flatten().copied().collect()
     };
-    read_examples("examples")
-        .into_iter()
-        .map(remove_comments)
-        .collect()
+    read_examples("examples").into_iter().map(remove_comments).collect()
 }
 
 pub(crate) fn ios(input: &[u8]) {
     let text = runtime::text::decode_lenient(input);
-    let sources = [IosConfigFile {
-        name: "router.cfg",
-        text: &text,
-    }];
+    let sources = [IosConfigFile { name: "router.cfg", text: &text }];
     if input.len().is_multiple_of(2) {
         let yaml = cisco_ios::convert(&sources).to_yaml();
         assert!(!yaml.lines().any(|line| line.contains(char::is_control)));
     } else {
-        let addresses = MigrationAddresses {
-            key_servers: vec![[192, 0, 2, 1].into()],
-            routers: Vec::new(),
-        };
+        let addresses =
+            MigrationAddresses { key_servers: vec![[192, 0, 2, 1].into()], routers: Vec::new() };
         let _ = cisco_ios::convert_for_router_migration(&sources, &addresses);
     }
 }

@@ -11,46 +11,18 @@ pub struct Target {
 }
 
 pub static TARGETS: [Target; 8] = [
-    Target {
-        name: "gikev2",
-        run: wire::gikev2,
-        seeds: wire::responder_seeds,
-    },
-    Target {
-        name: "gdoi",
-        run: wire::gdoi,
-        seeds: wire::responder_seeds,
-    },
-    Target {
-        name: "member",
-        run: wire::member,
-        seeds: wire::member_seeds,
-    },
-    Target {
-        name: "raft",
-        run: wire::raft,
-        seeds: wire::raft_seeds,
-    },
+    Target { name: "gikev2", run: wire::gikev2, seeds: wire::responder_seeds },
+    Target { name: "gdoi", run: wire::gdoi, seeds: wire::responder_seeds },
+    Target { name: "member", run: wire::member, seeds: wire::member_seeds },
+    Target { name: "raft", run: wire::raft, seeds: wire::raft_seeds },
     Target {
         name: "certificate",
         run: documents::certificate,
         seeds: documents::certificate_seeds,
     },
-    Target {
-        name: "admission",
-        run: documents::admission,
-        seeds: documents::admission_seeds,
-    },
-    Target {
-        name: "manifest",
-        run: documents::manifest,
-        seeds: documents::manifest_seeds,
-    },
-    Target {
-        name: "ios",
-        run: documents::ios,
-        seeds: documents::ios_seeds,
-    },
+    Target { name: "admission", run: documents::admission, seeds: documents::admission_seeds },
+    Target { name: "manifest", run: documents::manifest, seeds: documents::manifest_seeds },
+    Target { name: "ios", run: documents::ios, seeds: documents::ios_seeds },
 ];
 
 #[cfg(test)]
@@ -60,11 +32,7 @@ mod tests {
     #[test]
     fn saved_corpora_pass() {
         for target in &super::TARGETS {
-            let path = format!(
-                "{}/corpus/{}.tar.gz",
-                env!("CARGO_MANIFEST_DIR"),
-                target.name
-            );
+            let path = format!("{}/corpus/{}.tar.gz", env!("CARGO_MANIFEST_DIR"), target.name);
             let mut archive = tar::Archive::new(flate2::read::GzDecoder::new(
                 std::fs::File::open(&path).expect(&path),
             ));

@@ -8,10 +8,7 @@ use std::sync::LazyLock;
 
 static TARGET: LazyLock<&fuzz::Target> = LazyLock::new(|| {
     let name = std::env::var("GETVPN_FUZZ_TARGET").expect("GETVPN_FUZZ_TARGET is set");
-    fuzz::TARGETS
-        .iter()
-        .find(|it| it.name == name)
-        .expect("GETVPN_FUZZ_TARGET names a target")
+    fuzz::TARGETS.iter().find(|it| it.name == name).expect("GETVPN_FUZZ_TARGET names a target")
 });
 
 fn initialize() {

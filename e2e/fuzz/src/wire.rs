@@ -65,11 +65,7 @@ pub(crate) fn gikev2(input: &[u8]) {
                 let _ = gikev2::rekey::time::parse(&datagram);
             }
             responder.handle_timeout(now + Duration::from_secs(3600), &mut rng);
-            assert_eq!(
-                responder.ike_sa_counts(),
-                (0, 0),
-                "unauthenticated state must expire"
-            );
+            assert_eq!(responder.ike_sa_counts(), (0, 0), "unauthenticated state must expire");
         }
         [payload_type, body @ ..] => {
             let chain = PayloadChain {
@@ -142,14 +138,10 @@ pub(crate) fn responder_seeds() -> Vec<Vec<u8>> {
     for member in 0..2 {
         let sent = GROUP.with_borrow(|group| group.datagrams_from_member(member));
         let framed = Vec::from_iter(
-            sent.iter()
-                .map(|it| [&(it.len() as u16).to_be_bytes(), &it[..]].concat()),
+            sent.iter().map(|it| [&(it.len() as u16).to_be_bytes(), &it[..]].concat()),
         );
         seeds.extend(
-            framed
-                .windows(3)
-                .chain(framed.windows(1))
-                .map(|it| with_selector(0, &it.concat())),
+            framed.windows(3).chain(framed.windows(1)).map(|it| with_selector(0, &it.concat())),
         );
     }
     seeds
@@ -210,15 +202,8 @@ pub(crate) fn raft_seeds() -> Vec<Vec<u8>> {
         frames.map(|line| with_selector(0, &hex::decode(line).expect("hexadecimal")[4..])),
     );
     GROUP.with_borrow(|group| {
-        seeds.push(with_selector(
-            1,
-            &group.state_before(usize::MAX).encode().expect("encodable"),
-        ));
-        seeds.extend(
-            (2..)
-                .zip(group.log())
-                .map(|(index, command)| with_selector(index, command)),
-        );
+        seeds.push(with_selector(1, &group.state_before(usize::MAX).encode().expect("encodable")));
+        seeds.extend((2..).zip(group.log()).map(|(index, command)| with_selector(index, command)));
     });
     seeds
 }

@@ -29,12 +29,7 @@ impl Case {
         unit: &'static str,
         prepare: fn() -> Box<dyn FnMut()>,
     ) -> Self {
-        Self {
-            name,
-            unit,
-            units_per_iteration: 1,
-            prepare,
-        }
+        Self { name, unit, units_per_iteration: 1, prepare }
     }
 }
 

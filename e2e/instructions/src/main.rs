@@ -21,9 +21,7 @@ fn main() -> ExitCode {
             ExitCode::SUCCESS
         }
         [name, iterations] => {
-            let case = instructions::cases()
-                .into_iter()
-                .find(|case| case.name == name);
+            let case = instructions::cases().into_iter().find(|case| case.name == name);
             match (case, iterations.parse::<u32>()) {
                 (Some(case), Ok(iterations)) => {
                     let mut work = (case.prepare)();
@@ -32,9 +30,9 @@ fn main() -> ExitCode {
                     }
                     ExitCode::SUCCESS
                 }
-                (None, _) => usage_error(&format!(
-                    "no case is named {name:?}; see `instructions list`"
-                )),
+                (None, _) => {
+                    usage_error(&format!("no case is named {name:?}; see `instructions list`"))
+                }
                 (_, Err(_)) => {
                     usage_error(&format!("{iterations:?} is not a valid iteration count"))
                 }

@@ -68,10 +68,8 @@ fn shared_key() -> Secret {
 /// Returns a responder configuration with the pre-shared key of one member.
 pub(crate) fn responder_config() -> responder::Config {
     let mut config = responder::Config::new(Identification::from_fqdn("ks-0.keyserver.getvpn"));
-    config.pre_shared_keys = Some(Box::new(SinglePsk {
-        identity: member_identity(),
-        key: shared_key(),
-    }));
+    config.pre_shared_keys =
+        Some(Box::new(SinglePsk { identity: member_identity(), key: shared_key() }));
     config
 }
 
@@ -110,9 +108,7 @@ fn policy(data_sa_count: u32) -> GroupSecurityAssociation {
         SaPolicy::Data(policy)
     };
     GroupSecurityAssociation {
-        policies: std::iter::once(rekey)
-            .chain((0..data_sa_count).map(esp))
-            .collect(),
+        policies: std::iter::once(rekey).chain((0..data_sa_count).map(esp)).collect(),
         group_wide: Some(GroupWidePolicy {
             activation_delay_seconds: Some(10),
             deactivation_delay_seconds: Some(20),
@@ -180,10 +176,8 @@ impl RegistrationBench {
             }),
         );
         // Pin the PRF with which the baseline instruction counts were recorded.
-        config.proposals = vec![IkeProposal {
-            prf: Prf::HmacSha256,
-            key_exchange: self.key_exchange,
-        }];
+        config.proposals =
+            vec![IkeProposal { prf: Prf::HmacSha256, key_exchange: self.key_exchange }];
         let (now, server, entropy) = (self.now, &mut self.server, &mut self.entropy);
         let mut member = Initiator::new(config, address, Self::SERVER, now, entropy);
         let mut sent = Vec::new();
@@ -243,14 +237,8 @@ pub fn cases() -> Vec<Case> {
     let (case, both_ends) = (Case::single_unit, "registration, both ends");
     vec![
         case("parse-ike-sa-init", "message", bench_parse_ike_sa_init),
-        case(
-            "parse-policy-of-eight-associations",
-            "payload",
-            bench_parse_group_policy,
-        ),
-        case("registration-x25519", both_ends, || {
-            bench_registration(KeyExchangeChoice::X25519)
-        }),
+        case("parse-policy-of-eight-associations", "payload", bench_parse_group_policy),
+        case("registration-x25519", both_ends, || bench_registration(KeyExchangeChoice::X25519)),
         case("registration-hybrid", both_ends, || {
             bench_registration(KeyExchangeChoice::X25519MlKem768)
         }),

@@ -60,13 +60,7 @@ impl Primary {
         };
         let mut server = KeyServer::new(config, State::new(), now, 0, &mut entropy);
         server.handle_role_update(now, Role::Primary, Verdict::KeepKeys, &mut entropy);
-        let mut primary = Self {
-            server,
-            now,
-            entropy,
-            log_index: 0,
-            datagrams_sent: 0,
-        };
+        let mut primary = Self { server, now, entropy, log_index: 0, datagrams_sent: 0 };
         primary.put_group(policy());
         primary
     }
@@ -79,10 +73,7 @@ impl Primary {
         // Advance time until the registrations cached for retransmitted requests have expired.
         primary.advance_time(Duration::from_secs(3_600));
         let group = primary.server.state().group(GROUP_ID).expect("the group");
-        assert_eq!(
-            group.members_with_valid_registration().count(),
-            count as usize
-        );
+        assert_eq!(group.members_with_valid_registration().count(), count as usize);
         primary
     }
 
@@ -150,8 +141,7 @@ impl Primary {
         let bytes = command.encode().expect("a command");
         let command = Command::decode(&bytes).expect("a command");
         self.log_index += 1;
-        self.server
-            .apply_committed_command(self.now, self.log_index, &command, &mut self.entropy);
+        self.server.apply_committed_command(self.now, self.log_index, &command, &mut self.entropy);
     }
 
     fn run_until_idle(&mut self) {
@@ -162,8 +152,7 @@ impl Primary {
                 idle = false;
             }
             if let Some(index) = self.server.pending_replication_index() {
-                self.server
-                    .update_replicated_index(self.now, index, &mut self.entropy);
+                self.server.update_replicated_index(self.now, index, &mut self.entropy);
                 idle = false;
             }
             while let Some(datagram) = self.server.poll_transmit() {
@@ -282,14 +271,8 @@ pub fn cases() -> Vec<Case> {
     let (rekey, registration) = ("rekey, key server", "registration, key server");
     vec![
         case("multicast-rekey-to-1-member", rekey, || bench_rekey(1)),
-        case("multicast-rekey-to-5000-members", rekey, || {
-            bench_rekey(5_000)
-        }),
-        case("registration-beside-1-group", registration, || {
-            bench_registration(1)
-        }),
-        case("registration-beside-100-groups", registration, || {
-            bench_registration(100)
-        }),
+        case("multicast-rekey-to-5000-members", rekey, || bench_rekey(5_000)),
+        case("registration-beside-1-group", registration, || bench_registration(1)),
+        case("registration-beside-100-groups", registration, || bench_registration(100)),
     ]
 }

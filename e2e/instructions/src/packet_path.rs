@@ -84,12 +84,8 @@ pub const ALL_FEATURES: Features = Features {
 };
 
 /// The baseline configuration: one rule, one SA and no anti-replay.
-pub const BASELINE: Features = Features {
-    peers: 0,
-    rules: 0,
-    other_associations: 0,
-    anti_replay: AntiReplaySettings::NONE,
-};
+pub const BASELINE: Features =
+    Features { peers: 0, rules: 0, other_associations: 0, anti_replay: AntiReplaySettings::NONE };
 
 /// Returns [`BASELINE`] with `rules` non-matching rules before the matching rule.
 const fn with_rules(rules: u32) -> Features {
@@ -120,11 +116,8 @@ fn rules(non_matching: u32) -> Vec<Rule> {
 
 fn build_data_plane(features: &Features, sender: u32, now: Instant) -> DataPlane {
     let hour = Duration::from_secs(3600);
-    let algorithm = if features.peers > 0 {
-        Algorithm::Aes256GcmPairs
-    } else {
-        Algorithm::Aes256Gcm
-    };
+    let algorithm =
+        if features.peers > 0 { Algorithm::Aes256GcmPairs } else { Algorithm::Aes256Gcm };
     let association = |spi: u32, key: u8, number: u16| {
         Arc::new(SecurityAssociation {
             spi: Spi(spi),
@@ -148,10 +141,7 @@ fn build_data_plane(features: &Features, sender: u32, now: Instant) -> DataPlane
             direction: Direction::Both,
             transition_rules: None,
             rules: rules(features.rules),
-            pseudotime: Some(Pseudotime {
-                at: now,
-                milliseconds: 1_000_000,
-            }),
+            pseudotime: Some(Pseudotime { at: now, milliseconds: 1_000_000 }),
         }],
         associations: (0..features.other_associations)
             .map(|at| association(0x5000 + u32::from(at), at + 2, u16::from(at) + 2))
@@ -170,14 +160,8 @@ fn install(
     ciphers: &dyn AeadProvider,
 ) -> InstalledDataPlane {
     let plane = build_data_plane(&features, sender, now);
-    InstalledDataPlane::new(
-        &plane,
-        1,
-        LINK_MTU,
-        &mut CounterRegistry::new(|_| {}),
-        ciphers,
-    )
-    .expect("data plane is valid")
+    InstalledDataPlane::new(&plane, 1, LINK_MTU, &mut CounterRegistry::new(|_| {}), ciphers)
+        .expect("data plane is valid")
 }
 
 /// A carrier that discards all packets.
@@ -214,11 +198,7 @@ impl PacketSink for RecordingCarrier {
 /// Builds the result of one TUN read: a TCP GSO packet of [`SEGMENTS_PER_BATCH`] segments if `gso`
 /// is set, otherwise a 64-byte UDP datagram.
 fn build_tun_frame(gso: bool) -> Vec<u8> {
-    let payload = if gso {
-        usize::from(SEGMENT_SIZE * SEGMENTS_PER_BATCH)
-    } else {
-        64
-    };
+    let payload = if gso { usize::from(SEGMENT_SIZE * SEGMENTS_PER_BATCH) } else { 64 };
     let (protocol, transport) = if gso { (6, 20) } else { (17, 8) };
     let virtio = VirtioHeader {
         needs_checksum: true,
@@ -235,10 +215,8 @@ fn build_tun_frame(gso: bool) -> Vec<u8> {
     packet.extend([0, 7, 0x40, 0, 64, protocol, 0, 0]);
     packet.extend(SOURCE.octets());
     packet.extend(DESTINATION.octets());
-    let sum = packet
-        .chunks(2)
-        .map(|pair| u32::from(u16::from_be_bytes([pair[0], pair[1]])))
-        .sum::<u32>();
+    let sum =
+        packet.chunks(2).map(|pair| u32::from(u16::from_be_bytes([pair[0], pair[1]]))).sum::<u32>();
     let folded = (sum & 0xffff) + (sum >> 16);
     packet[10..12].copy_from_slice(&(!(folded as u16)).to_be_bytes());
     packet.extend([0x13, 0x88, 0x13, 0x89]);
@@ -297,10 +275,7 @@ pub fn exchange_workload(
     let mut inbound = Inbound::new(16);
     if features.peers > 0 {
         let mut peers = PeerTable::new(PrivateKey::new(&[1; 32]).expect("a scalar"));
-        for address in (2..features.peers)
-            .map(Ipv4Addr::from)
-            .chain([SOURCE, DESTINATION])
-        {
+        for address in (2..features.peers).map(Ipv4Addr::from).chain([SOURCE, DESTINATION]) {
             peers.set(1, IpAddr::V4(address).into(), peers.own_key());
         }
         outbound.update_peers(&sender, &peers);
@@ -308,15 +283,10 @@ pub fn exchange_workload(
     }
     let template = build_tun_frame(gso);
     let mut buffer = template.clone();
-    let mut wire = RecordingCarrier {
-        route: None,
-        bytes: Vec::with_capacity(65_536),
-        segment_size: 0,
-    };
-    let source_offset = template
-        .windows(4)
-        .position(|it| it == SOURCE.octets())
-        .expect("an IP header");
+    let mut wire =
+        RecordingCarrier { route: None, bytes: Vec::with_capacity(65_536), segment_size: 0 };
+    let source_offset =
+        template.windows(4).position(|it| it == SOURCE.octets()).expect("an IP header");
     move |peer| {
         buffer.copy_from_slice(&template);
         if let Some(peer) = peer {
@@ -394,12 +364,8 @@ pub fn cases() -> Vec<Case> {
     vec![
         batch("seal-batch-all-features", || bench_seal_batch(ALL_FEATURES)),
         batch("seal-batch-bare", || bench_seal_batch(BASELINE)),
-        batch("seal-and-open-batch-all-features", || {
-            bench_seal_and_open_batch(ALL_FEATURES)
-        }),
-        batch("seal-and-open-batch-bare", || {
-            bench_seal_and_open_batch(BASELINE)
-        }),
+        batch("seal-and-open-batch-all-features", || bench_seal_and_open_batch(ALL_FEATURES)),
+        batch("seal-and-open-batch-bare", || bench_seal_and_open_batch(BASELINE)),
         batch("seal-and-open-batch-100-rules", || {
             bench_seal_and_open_batch(with_rules(ALL_FEATURES.rules))
         }),
@@ -410,14 +376,9 @@ pub fn cases() -> Vec<Case> {
             })
         }),
         batch("seal-and-open-batch-pseudotime", || {
-            let anti_replay = AntiReplaySettings {
-                sender_window: false,
-                ..ALL_FEATURES.anti_replay
-            };
-            bench_seal_and_open_batch(Features {
-                anti_replay,
-                ..BASELINE
-            })
+            let anti_replay =
+                AntiReplaySettings { sender_window: false, ..ALL_FEATURES.anti_replay };
+            bench_seal_and_open_batch(Features { anti_replay, ..BASELINE })
         }),
         batch("seal-and-open-batch-replay-bitmap", || {
             bench_seal_and_open_batch(Features {
@@ -431,18 +392,11 @@ pub fn cases() -> Vec<Case> {
             Box::new(seal_and_open_workload(ALL_FEATURES, false, &NoCipher))
         }),
         packet("seal-and-open-64-pair-keys-5000-peers", || {
-            let features = Features {
-                peers: 5000,
-                ..ALL_FEATURES
-            };
+            let features = Features { peers: 5000, ..ALL_FEATURES };
             Box::new(seal_and_open_workload(features, false, &NoCipher))
         }),
-        packet("seal-64-of-known-flow-10-rules", || {
-            bench_seal_64_bytes(with_rules(10))
-        }),
-        packet("seal-64-of-known-flow-1000-rules", || {
-            bench_seal_64_bytes(with_rules(1000))
-        }),
+        packet("seal-64-of-known-flow-10-rules", || bench_seal_64_bytes(with_rules(10))),
+        packet("seal-64-of-known-flow-1000-rules", || bench_seal_64_bytes(with_rules(1000))),
         packet("search-of-10-rules", || bench_acl_lookup(10)),
         packet("search-of-1000-rules", || bench_acl_lookup(1000)),
         packet("replay-check-and-accept", bench_replay_check),

@@ -46,25 +46,17 @@ impl TimedCase {
 pub(crate) fn print() {
     let mut cases: Vec<TimedCase> = packet_path::cases()
         .into_iter()
-        .map(|case| TimedCase {
-            work: (case.prepare)(),
-            case,
-            rounds: Vec::new(),
-        })
+        .map(|case| TimedCase { work: (case.prepare)(), case, rounds: Vec::new() })
         .collect();
     for _ in 0..ROUNDS {
         cases.iter_mut().for_each(TimedCase::run);
     }
-    let results: Vec<(&str, f64)> = cases
-        .into_iter()
-        .map(|timed| (timed.case.name, fastest_round(&timed.rounds)))
-        .collect();
+    let results: Vec<(&str, f64)> =
+        cases.into_iter().map(|timed| (timed.case.name, fastest_round(&timed.rounds))).collect();
     println!("{}", row("case", "ns per packet", "more than bare"));
     for &(name, nanoseconds) in &results {
-        let overhead = find_baseline(&results, name).map_or_else(
-            || "-".to_owned(),
-            |baseline| format!("{:+.1}", nanoseconds - baseline),
-        );
+        let overhead = find_baseline(&results, name)
+            .map_or_else(|| "-".to_owned(), |baseline| format!("{:+.1}", nanoseconds - baseline));
         println!("{}", row(name, &format!("{nanoseconds:.1}"), &overhead));
     }
 }

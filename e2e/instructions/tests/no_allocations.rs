@@ -145,14 +145,8 @@ fn seal_and_open_allocates_nothing() {
 fn pair_keys_for_5000_peers_fit_their_memory_budget() {
     let [group, pairs] = [0, 5000].map(|peers| {
         let before = LIVE_BYTES.get();
-        let mut exchange = exchange_workload(
-            Features {
-                peers,
-                ..ALL_FEATURES
-            },
-            false,
-            &RingProvider,
-        );
+        let mut exchange =
+            exchange_workload(Features { peers, ..ALL_FEATURES }, false, &RingProvider);
         let idle = LIVE_BYTES.get() - before;
         (2..5000).for_each(|peer| exchange(Some(peer)));
         (idle, LIVE_BYTES.get() - before)

@@ -151,11 +151,7 @@ impl InvariantChecker {
         }
         self.commits += 1;
         self.outcomes.push(outcome.clone());
-        for key in self
-            .keys
-            .values_mut()
-            .filter(|key| key.expires > command.time)
-        {
+        for key in self.keys.values_mut().filter(|key| key.expires > command.time) {
             key.latest_expiry = key.latest_expiry.max(to_instant(key.expires));
         }
         if let (Action::Rekey(rekey), Outcome::Rekeyed { .. }) = (&command.action, outcome) {
@@ -165,9 +161,7 @@ impl InvariantChecker {
     }
 
     pub(super) fn record_suspension(&mut self, duration: Duration) {
-        self.keys
-            .values_mut()
-            .for_each(|key| key.suspended_for += duration);
+        self.keys.values_mut().for_each(|key| key.suspended_for += duration);
     }
 
     pub(super) fn check_accepted(
@@ -189,9 +183,7 @@ impl InvariantChecker {
     /// Records that restored key servers continue the log after its first `length` entries.
     pub(super) fn record_truncation(&mut self, length: usize) {
         self.outcomes.truncate(length);
-        let lost = self
-            .evicted
-            .extract_if(.., |_, (index, _)| *index >= length);
+        let lost = self.evicted.extract_if(.., |_, (index, _)| *index >= length);
         self.lost_evictions.extend(lost.map(|(site, _)| site));
     }
 
@@ -237,11 +229,8 @@ impl InvariantChecker {
         let Some(message) = &rekey.message else {
             return Ok(());
         };
-        let digests: BTreeSet<Digest> = message
-            .datagrams
-            .iter()
-            .map(|datagram| sha256(&[datagram]))
-            .collect();
+        let digests: BTreeSet<Digest> =
+            message.datagrams.iter().map(|datagram| sha256(&[datagram])).collect();
         let message_id = message.datagrams.first().map_or(0, |it| read_u32(it, 20));
         let known = self.rekeys.entry((message.spi.0, message_id)).or_default();
         // Restoring the same snapshot twice reuses the reset Message ID. This is allowed because
@@ -322,11 +311,7 @@ impl InvariantChecker {
         }
         if exchange == gdoi::wire::ExchangeType::GROUPKEY_PUSH.0 {
             let digest = sha256(&[bytes]);
-            if !self
-                .rekeys
-                .values()
-                .any(|digests| digests.contains(&digest))
-            {
+            if !self.rekeys.values().any(|digests| digests.contains(&digest)) {
                 return Err((
                     Invariant::CommitBeforeWire,
                     "a GDOI rekey matches no committed rekey".to_owned(),
@@ -354,17 +339,11 @@ impl InvariantChecker {
 
     /// Checks that a packet sent unencrypted matches an explicit deny rule.
     pub(super) fn check_plaintext(&self, packet: &[u8]) -> Result<(), CheckFailure> {
-        let denied = self
-            .policy
-            .as_ref()
-            .map(|policy| matches_deny_rule(policy, packet));
+        let denied = self.policy.as_ref().map(|policy| matches_deny_rule(policy, packet));
         if denied == Some(true) {
             return Ok(());
         }
-        let details = format!(
-            "unencrypted packet matches no deny rule: {}",
-            hex::encode(packet)
-        );
+        let details = format!("unencrypted packet matches no deny rule: {}", hex::encode(packet));
         Err((Invariant::NoPlaintext, details))
     }
 
@@ -393,15 +372,10 @@ impl InvariantChecker {
             return Err((Invariant::NonceOnce, details));
         }
         match self.keys.get(&key) {
-            None => Err((
-                Invariant::KeyCommitted,
-                format!("SPI {spi:08x} was never committed"),
-            )),
-            Some(CommittedKey {
-                latest_expiry: end,
-                suspended_for,
-                ..
-            }) if now > *end + EXPIRY_TOLERANCE + *suspended_for => {
+            None => Err((Invariant::KeyCommitted, format!("SPI {spi:08x} was never committed"))),
+            Some(CommittedKey { latest_expiry: end, suspended_for, .. })
+                if now > *end + EXPIRY_TOLERANCE + *suspended_for =>
+            {
                 let late = now.saturating_duration_since(*end).as_secs_f64();
                 let details = format!("SPI {spi:08x} was used {late:.1} s after it expired");
                 Err((Invariant::KeyInItsTime, details))
@@ -424,8 +398,7 @@ impl InvariantChecker {
                 let details = format!("site {site} holds SPI {spi:08x}, which was never committed");
                 return Err((Invariant::KeyCommitted, details));
             };
-            self.installed_keys
-                .insert((site, committed.group_id, spi), key);
+            self.installed_keys.insert((site, committed.group_id, spi), key);
             if association.key.algorithm() == Algorithm::Aes256GcmPairs {
                 self.installed_pair_keys.insert((site, spi), key);
             }
@@ -436,10 +409,7 @@ impl InvariantChecker {
                 return Err((Invariant::EvictedHoldsNothingNew, details));
             }
             for sender in &association.sender_ids {
-                let holder = *self
-                    .senders
-                    .entry((key, sender.0))
-                    .or_insert((site, incarnation));
+                let holder = *self.senders.entry((key, sender.0)).or_insert((site, incarnation));
                 if holder != (site, incarnation) {
                     let details = format!(
                         "Sender-ID {} under SPI {spi:08x} is held by both incarnation {incarnation} of site {site} and incarnation {} of site {}",

@@ -40,9 +40,7 @@ pub fn run_seeds(seeds: impl Iterator<Item = u64> + Send, bug: Option<InjectedBu
                     eprintln!("seed {seed} failed");
                     summary.failures.push((seed, violation.to_string()));
                 }
-                Err(_) => summary
-                    .failures
-                    .push((seed, format!("seed {seed} panicked"))),
+                Err(_) => summary.failures.push((seed, format!("seed {seed} panicked"))),
             }
         }
     };
@@ -63,10 +61,7 @@ impl fmt::Display for Summary {
             writeln!(f, "{count:>10}  {event}")?;
         }
         for (seed, failure) in &self.failures {
-            writeln!(
-                f,
-                "{failure}\n  repeat: cargo run --bin getvpn-sim -- {seed} --trace"
-            )?;
+            writeln!(f, "{failure}\n  repeat: cargo run --bin getvpn-sim -- {seed} --trace")?;
         }
         if let Some((longest, seed)) = self.recoveries.last() {
             let [median, p99] =

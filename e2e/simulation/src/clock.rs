@@ -21,21 +21,12 @@ pub(super) struct Clock {
 impl Clock {
     /// Creates a clock without drift.
     pub(super) fn new(start: Instant) -> Self {
-        Self {
-            start,
-            rate: NOMINAL_RATE,
-            suspensions: Vec::new(),
-        }
+        Self { start, rate: NOMINAL_RATE, suspensions: Vec::new() }
     }
 
     /// Returns this clock's reading at simulation time `now`.
     pub(super) fn local_time(&self, now: Instant) -> Instant {
-        self.start
-            + scale(
-                now - self.start - self.suspended_time(now),
-                self.rate,
-                NOMINAL_RATE,
-            )
+        self.start + scale(now - self.start - self.suspended_time(now), self.rate, NOMINAL_RATE)
     }
 
     /// Returns the earliest simulation time at which this clock reads `time`, assuming no
@@ -56,10 +47,7 @@ impl Clock {
     }
 
     fn suspended_time(&self, now: Instant) -> Duration {
-        self.suspensions
-            .iter()
-            .map(|(from, duration)| (now - *from).min(*duration))
-            .sum()
+        self.suspensions.iter().map(|(from, duration)| (now - *from).min(*duration)).sum()
     }
 }
 

@@ -94,10 +94,7 @@ pub(super) struct Consensus {
 
 impl Consensus {
     pub(super) fn new(servers: usize) -> Self {
-        let replica = LogReplica {
-            is_voter: true,
-            ..LogReplica::default()
-        };
+        let replica = LogReplica { is_voter: true, ..LogReplica::default() };
         Self {
             replicas: vec![replica; servers],
             known_leaders: vec![None; servers],
@@ -119,10 +116,7 @@ impl Consensus {
             .all(|it| it.removed || (it.is_voter && it.stored == self.log.len()));
         let can_remove = in_sync && self.leader.is_some() && self.size() > 1;
         if can_remove {
-            self.replicas[server] = LogReplica {
-                removed: true,
-                ..LogReplica::default()
-            };
+            self.replicas[server] = LogReplica { removed: true, ..LogReplica::default() };
         }
         can_remove
     }
@@ -195,17 +189,12 @@ impl Consensus {
         self.scheduled_events
             .retain(|(_, event)| !matches!(event, ConsensusEvent::RoleChanged(other, ..) if *other == server));
         self.known_leaders[server] = known_leader;
-        self.scheduled_events
-            .push((at, ConsensusEvent::RoleChanged(server, role, self.term)));
+        self.scheduled_events.push((at, ConsensusEvent::RoleChanged(server, role, self.term)));
     }
 
     fn may_stand(&self, server: usize) -> bool {
         let (mut logs, own) = (LogComparison::default(), self.replicas[server]);
-        for (peer, replica) in self
-            .replicas
-            .iter()
-            .enumerate()
-            .filter(|(peer, _)| *peer != server)
+        for (peer, replica) in self.replicas.iter().enumerate().filter(|(peer, _)| *peer != server)
         {
             let response = match self.links[server][peer] {
                 false => PreVote::Silent,
@@ -222,9 +211,8 @@ impl Consensus {
 
     fn elect(&mut self, now: Instant, rng: &mut Rng) -> Option<ConsensusEvent> {
         // The longest log in a majority contains every committed entry, unless disks were restored.
-        let candidates: Vec<usize> = (0..self.replicas.len())
-            .filter(|server| self.may_stand(*server))
-            .collect();
+        let candidates: Vec<usize> =
+            (0..self.replicas.len()).filter(|server| self.may_stand(*server)).collect();
         if candidates.is_empty() {
             return None;
         }
@@ -236,10 +224,7 @@ impl Consensus {
         self.schedule_role_change(notify_at, leader, Some(leader), Role::Primary);
         let mut election = Election::default();
         for voter in self.reachable_majority(leader)? {
-            let vote = Vote {
-                granted: true,
-                is_witness: self.voter_states[voter].is_witness,
-            };
+            let vote = Vote { granted: true, is_witness: self.voter_states[voter].is_witness };
             election.record_vote(self.term, voter as u64, vote);
         }
         let candidate = Candidate {
@@ -247,11 +232,7 @@ impl Consensus {
             term: self.term,
             is_witness: self.voter_states[leader].is_witness,
             voters: vec![
-                (0..)
-                    .zip(&self.replicas)
-                    .filter(|(_, it)| !it.removed)
-                    .map(|(id, _)| id)
-                    .collect(),
+                (0..).zip(&self.replicas).filter(|(_, it)| !it.removed).map(|(id, _)| id).collect(),
             ],
         };
         self.verdict = election.verdict(&candidate).unwrap_or_default();
@@ -303,15 +284,8 @@ impl Consensus {
     pub(super) fn next_deadline(&self) -> Option<Instant> {
         let pending = self.pending.iter().map(|pending| pending.due);
         let event = self.scheduled_events.iter().map(|(due, _)| *due);
-        let catch_ups = self
-            .replicas
-            .iter()
-            .filter_map(|replica| replica.catch_up_at);
-        pending
-            .chain(event)
-            .chain(catch_ups)
-            .chain(self.election)
-            .min()
+        let catch_ups = self.replicas.iter().filter_map(|replica| replica.catch_up_at);
+        pending.chain(event).chain(catch_ups).chain(self.election).min()
     }
 
     /// Processes everything due at `now` and returns the events to deliver to the key servers.
@@ -335,15 +309,11 @@ impl Consensus {
             }
         }
         for server in 0..self.replicas.len() {
-            if self.replicas[server]
-                .catch_up_at
-                .is_some_and(|due| due <= now)
-            {
+            if self.replicas[server].catch_up_at.is_some_and(|due| due <= now) {
                 let length = self.log.len();
                 let linked = self.leader.is_some_and(|leader| self.links[leader][server]);
-                let adds_voters = self
-                    .leader
-                    .is_some_and(|leader| self.voter_states[leader].accepts_commands);
+                let adds_voters =
+                    self.leader.is_some_and(|leader| self.voter_states[leader].accepts_commands);
                 let replica = &mut self.replicas[server];
                 replica.catch_up_at = None;
                 if linked && replica.diverged {
@@ -382,19 +352,14 @@ impl Consensus {
         let (Some(leader), Some(majority)) = (accepting_leader, majority) else {
             return pending
                 .report_failure
-                .then_some(ConsensusEvent::ProposalFailed(
-                    pending.proposer,
-                    pending.key,
-                ));
+                .then_some(ConsensusEvent::ProposalFailed(pending.proposer, pending.key));
         };
         self.log.push(pending.bytes);
         let length = self.log.len();
         // Store the entry on a random subset of the voters that is at least a majority.
         let needed = self.size() / 2 + 1;
-        let mut holders: Vec<usize> = majority
-            .into_iter()
-            .filter(|server| *server != leader)
-            .collect();
+        let mut holders: Vec<usize> =
+            majority.into_iter().filter(|server| *server != leader).collect();
         while holders.len() + 1 > needed && rng.chance_per_mille(300) {
             holders.remove(rng.below(holders.len()));
         }
@@ -405,10 +370,7 @@ impl Consensus {
         if rng.chance_per_mille(60) {
             // Simulate a lost response: the command is committed, but the proposer sees a failure.
             self.unacknowledged_commits += 1;
-            return Some(ConsensusEvent::ProposalFailed(
-                pending.proposer,
-                pending.key,
-            ));
+            return Some(ConsensusEvent::ProposalFailed(pending.proposer, pending.key));
         }
         self.update_leadership(now, rng);
         None
@@ -417,17 +379,11 @@ impl Consensus {
     /// Resets the replica of a key server that has lost its disk.
     pub(super) fn reset_replica(&mut self, server: usize) {
         let removed = self.replicas[server].removed;
-        self.replicas[server] = LogReplica {
-            removed,
-            ..LogReplica::default()
-        };
+        self.replicas[server] = LogReplica { removed, ..LogReplica::default() };
     }
 
     /// Rolls a key server's log back to the earlier state `replica`.
     pub(super) fn restore(&mut self, server: usize, replica: LogReplica) {
-        self.replicas[server] = LogReplica {
-            catch_up_at: None,
-            ..replica
-        };
+        self.replicas[server] = LogReplica { catch_up_at: None, ..replica };
     }
 }

@@ -49,13 +49,7 @@ pub(super) fn issue_certificate(name: &str) -> CertificateCredentials {
     });
     let (params, key) = build_certificate_request(name);
     CertificateCredentials {
-        chain: vec![
-            params
-                .signed_by(&key, &CA)
-                .expect("a certificate")
-                .der()
-                .to_vec(),
-        ],
+        chain: vec![params.signed_by(&key, &CA).expect("a certificate").der().to_vec()],
         signer: Arc::new(PrivateKey::from_der(key.serialized_der()).expect("a key")),
         trust_anchors: Arc::new(TrustAnchors::new([CA.der().to_vec()]).expect("a trust anchor")),
     }

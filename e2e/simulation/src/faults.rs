@@ -83,9 +83,7 @@ impl FaultSchedule {
         servers: usize,
         sites: usize,
     ) -> Self {
-        let enabled: Vec<bool> = (0..FAULT_KIND_COUNT)
-            .map(|_| rng.chance_per_mille(550))
-            .collect();
+        let enabled: Vec<bool> = (0..FAULT_KIND_COUNT).map(|_| rng.chance_per_mille(550)).collect();
         let mut pending = vec![(from, Fault::Backup)];
         let mut at = from;
         loop {
@@ -139,9 +137,7 @@ impl FaultSchedule {
 
     /// Removes and returns the next fault that is due at `now`.
     pub(super) fn pop_due(&mut self, now: Instant) -> Option<Fault> {
-        self.pending
-            .pop_if(|(at, _)| *at <= now)
-            .map(|(_, fault)| fault)
+        self.pending.pop_if(|(at, _)| *at <= now).map(|(_, fault)| fault)
     }
 }
 
@@ -183,10 +179,7 @@ fn schedule_fault(
                 // The survivor, if any, misses an eviction, and the evicted member tries again.
                 lost_at = ends_at;
                 pending.extend([
-                    (
-                        at,
-                        Fault::FreezeServer((server + count) % servers, ends_at - at),
-                    ),
+                    (at, Fault::FreezeServer((server + count) % servers, ends_at - at)),
                     (at + (ends_at - at) / 2, Fault::Evict(site)),
                     (ends_at, Fault::RestartMember(site)),
                 ]);
@@ -198,10 +191,7 @@ fn schedule_fault(
         5 => pending.push((at, Fault::FreezeServer(server, ends_at - at))),
         6 => {
             let limit = [20_000, 7_200_000][rng.below(2)];
-            pending.push((
-                at,
-                Fault::ClockJump(server, rng.next_u64().cast_signed() % limit),
-            ));
+            pending.push((at, Fault::ClockJump(server, rng.next_u64().cast_signed() % limit)));
         }
         7 => pending.push((at, Fault::RestartMember(site))),
         8 => pending.push((at, Fault::FreezeMember(site, ends_at - at))),

@@ -43,15 +43,12 @@ fn main() -> ExitCode {
         let print = |at: Duration, event: &str| println!("{:>9.3}  {event}", at.as_secs_f64());
         let result = run_traced(seeds.start, arguments.plant, print);
         return ExitCode::from(u8::from(
-            result
-                .inspect_err(|violation| println!("{violation}"))
-                .is_err(),
+            result.inspect_err(|violation| println!("{violation}")).is_err(),
         ));
     }
     println!("starting at seed {}", seeds.start);
-    let deadline = arguments
-        .minutes
-        .map(|minutes| Instant::now() + Duration::from_secs(60) * minutes);
+    let deadline =
+        arguments.minutes.map(|minutes| Instant::now() + Duration::from_secs(60) * minutes);
     let seeds = seeds.take_while(|_| deadline.is_none_or(|deadline| Instant::now() < deadline));
     let summary = run_seeds(seeds, arguments.plant);
     println!("{summary}");

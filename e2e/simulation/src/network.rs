@@ -109,12 +109,7 @@ impl Network {
 
     /// Returns the next datagram that has arrived by `now`.
     pub(super) fn pop_arrived(&mut self, now: Instant) -> Option<InFlightPacket> {
-        Some(
-            self.in_flight
-                .first_entry()
-                .filter(|it| it.key().0 <= now)?
-                .remove(),
-        )
+        Some(self.in_flight.first_entry().filter(|it| it.key().0 <= now)?.remove())
     }
 }
 
@@ -128,8 +123,5 @@ fn corrupt(mut packet: InFlightPacket, rng: &mut Rng) -> InFlightPacket {
         1 => bytes.resize(9_000, 0),
         _ => bytes[offset] ^= 1 << rng.below(8),
     }
-    InFlightPacket {
-        corrupted: true,
-        ..packet
-    }
+    InFlightPacket { corrupted: true, ..packet }
 }

@@ -36,11 +36,7 @@ pub(super) fn random_policy(rng: &mut Rng, scenario: Scenario) -> GroupPolicy {
         group_id: GROUP_ID,
         direction: Direction::Both,
         sender_id_bits: if rng.chance_per_mille(300) { 8 } else { 24 },
-        prestaged_keys: if scenario.no_staged_keys {
-            0
-        } else {
-            prestaged
-        },
+        prestaged_keys: if scenario.no_staged_keys { 0 } else { prestaged },
         activation_delay_ms: 2_000,
         deactivation_delay_ms: 6_000,
         authorization: Authorization::default(),
@@ -79,25 +75,13 @@ pub(super) fn random_policy(rng: &mut Rng, scenario: Scenario) -> GroupPolicy {
             name: "all".to_owned(),
             order: 100,
             encryption: random_cipher(rng, scenario),
-            lifetime_ms: if scenario.long_keys {
-                3_600_000
-            } else {
-                30_000
-            },
+            lifetime_ms: if scenario.long_keys { 3_600_000 } else { 30_000 },
             lifetime_kilobytes: LIFETIME_KILOBYTES,
             anti_replay,
-            encapsulation: if scenario.raw_esp {
-                Encapsulation::Raw
-            } else {
-                Encapsulation::Udp
-            },
+            encapsulation: if scenario.raw_esp { Encapsulation::Raw } else { Encapsulation::Udp },
             // GDOI cannot express the deny rule.
-            rules: rules(if scenario.ipv6 {
-                "fd00::/8"
-            } else {
-                "10.0.0.0/8"
-            })
-            .split_off(scenario.gdoi.into()),
+            rules: rules(if scenario.ipv6 { "fd00::/8" } else { "10.0.0.0/8" })
+                .split_off(scenario.gdoi.into()),
         }],
     }
 }
@@ -126,11 +110,8 @@ pub(super) fn change_policy(policy: &mut GroupPolicy, rng: &mut Rng, scenario: S
     match rng.below(3) {
         0 => policy.sender_id_bits = [8, 16, 24][rng.below(3)],
         1 => {
-            policy
-                .security_associations
-                .last_mut()
-                .expect("an SA")
-                .encryption = random_cipher(rng, scenario)
+            policy.security_associations.last_mut().expect("an SA").encryption =
+                random_cipher(rng, scenario)
         }
         _ if policy.security_associations.len() > 1 => drop(policy.security_associations.remove(0)),
         _ => {
@@ -143,9 +124,7 @@ pub(super) fn change_policy(policy: &mut GroupPolicy, rng: &mut Rng, scenario: S
 fn association_for_port(policy: &GroupPolicy, port: u16) -> SecurityAssociationPolicy {
     let mut association = policy.security_associations[0].clone();
     (association.name, association.order) = (format!("port-{port}"), 50);
-    association
-        .rules
-        .retain(|rule| rule.action == Action::Permit);
+    association.rules.retain(|rule| rule.action == Action::Permit);
     association.rules[0].protocol = Some(UDP);
     association.rules[0].destination_ports = vec![(port, port)];
     association
@@ -153,13 +132,7 @@ fn association_for_port(policy: &GroupPolicy, port: u16) -> SecurityAssociationP
 
 /// Generates a policy that encrypts everything except DNS and has production-scale key lifetimes.
 pub(super) fn encrypt_all_policy(rng: &mut Rng) -> GroupPolicy {
-    let mut policy = random_policy(
-        rng,
-        Scenario {
-            long_keys: true,
-            ..Scenario::default()
-        },
-    );
+    let mut policy = random_policy(rng, Scenario { long_keys: true, ..Scenario::default() });
     policy.sender_id_bits = 24;
     policy.rekey.lead_time_seconds = 120;
     let association = &mut policy.security_associations[0];
@@ -216,9 +189,5 @@ pub(super) fn matches_deny_rule(policy: &GroupPolicy, packet: &[u8]) -> bool {
 
 /// Returns the ID of the group that protects traffic to `port`.
 pub(super) fn group_of_port(scenario: Scenario, port: u16) -> u32 {
-    if scenario.two_groups && port == SECOND_GROUP_PORT {
-        SECOND_GROUP_ID
-    } else {
-        GROUP_ID
-    }
+    if scenario.two_groups && port == SECOND_GROUP_PORT { SECOND_GROUP_ID } else { GROUP_ID }
 }

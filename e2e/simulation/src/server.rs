@@ -121,8 +121,7 @@ impl Server {
         };
         let suspended = clocks.estimate_suspend_duration(&self.clocks.unwrap_or(clocks));
         self.clocks = Some(clocks);
-        self.core
-            .handle_clock_jump(clocks.monotonic, suspended, entropy);
+        self.core.handle_clock_jump(clocks.monotonic, suspended, entropy);
     }
 
     fn uptime(&self, now: Instant) -> Duration {
@@ -148,8 +147,7 @@ impl Server {
         entropy: &mut dyn Entropy,
     ) {
         self.term = term;
-        self.core
-            .handle_role_update(self.local_time(now), role, verdict, entropy);
+        self.core.handle_role_update(self.local_time(now), role, verdict, entropy);
     }
 
     pub(super) fn voter_state(&self) -> VoterState {
@@ -171,9 +169,7 @@ impl Server {
         self.applied += 1;
         let index = u64::try_from(self.applied).unwrap_or(u64::MAX);
         let now = self.local_time(now);
-        let outcome = self
-            .core
-            .apply_committed_command(now, index, command, entropy);
+        let outcome = self.core.apply_committed_command(now, index, command, entropy);
         if !self.core.is_restoring_evictions() {
             self.disk.evictions.clear();
         }
@@ -209,10 +205,7 @@ impl Server {
 
     /// Erases the key server's disk, keeping only its known evictions.
     pub(super) fn discard_log(&mut self) {
-        self.disk = Disk {
-            evictions: self.core.evictions(),
-            ..Disk::default()
-        };
+        self.disk = Disk { evictions: self.core.evictions(), ..Disk::default() };
     }
 
     /// Converts log time `time` to simulation time, taking the last applied command to be at `now`.

@@ -52,11 +52,7 @@ pub(super) fn address(site: usize) -> SocketAddr {
 
 /// Returns the source address of a site's application traffic.
 fn application_address(site: usize, scenario: Scenario) -> IpAddr {
-    if scenario.ipv6 {
-        [0xfd00, site as u16, 0, 0, 0, 0, 0, 2].into()
-    } else {
-        address(site).ip()
-    }
+    if scenario.ipv6 { [0xfd00, site as u16, 0, 0, 0, 0, 0, 2].into() } else { address(site).ip() }
 }
 
 /// The result of passing an application packet through the firewall and the packet path.
@@ -118,8 +114,7 @@ struct PacketCollector(Vec<(u8, Vec<u8>)>);
 impl PacketSink for PacketCollector {
     fn send(&mut self, route: &Route, burst: &[u8], segment: usize) -> SendOutcome {
         let packets = burst.chunks(segment.max(1));
-        self.0
-            .extend(packets.map(|packet| (route.traffic_class, packet.to_vec())));
+        self.0.extend(packets.map(|packet| (route.traffic_class, packet.to_vec())));
         SendOutcome::Sent
     }
 
@@ -175,13 +170,7 @@ impl Site {
             incarnation: self.incarnation + 1,
             clock: self.clock.clone(),
             nat: self.nat.take(),
-            ..Self::new(
-                self.number,
-                self.servers,
-                self.scenario,
-                mode,
-                self.clock.local_time(now),
-            )
+            ..Self::new(self.number, self.servers, self.scenario, mode, self.clock.local_time(now))
         };
     }
 
@@ -209,10 +198,7 @@ impl Site {
         if !self.is_running(now) {
             return self.frozen_until;
         }
-        let (due, _) = self
-            .member
-            .poll_timeout()
-            .filter(|_| !self.control_plane_blocked)?;
+        let (due, _) = self.member.poll_timeout().filter(|_| !self.control_plane_blocked)?;
         Some(self.clock.simulation_time(now, due))
     }
 
@@ -231,10 +217,7 @@ impl Site {
             return;
         }
         self.generation += 1;
-        let sending = plane
-            .associations
-            .iter()
-            .filter(|sa| sa.activate_at < sa.stop_sending_at);
+        let sending = plane.associations.iter().filter(|sa| sa.activate_at < sa.stop_sending_at);
         self.activations = sending.map(|sa| (sa.spi.0, sa.activate_at)).collect();
         let installed = InstalledDataPlane::new(
             plane,
@@ -276,10 +259,8 @@ impl Site {
             .security_associations()
             .iter()
             .filter(|sa| !sa.senders.is_empty() && sa.can_encrypt_at(now));
-        let newest = sealing.filter_map(|sa| {
-            self.installed
-                .outbound_sa(sa.group, sa.association, sa.family, now)
-        });
+        let newest = sealing
+            .filter_map(|sa| self.installed.outbound_sa(sa.group, sa.association, sa.family, now));
         newest.map(|sa| sa.spi.0).collect()
     }
 
@@ -292,30 +273,18 @@ impl Site {
     /// Returns the SPIs that the member will start to send with later.
     pub(super) fn upcoming_spis(&self, now: Instant) -> BTreeSet<u32> {
         let now = self.clock.local_time(now);
-        self.activations
-            .iter()
-            .filter(|(_, at)| *at > now)
-            .map(|(spi, _)| *spi)
-            .collect()
+        self.activations.iter().filter(|(_, at)| *at > now).map(|(spi, _)| *spi).collect()
     }
 
     /// Returns the SPIs of all installed keys.
     pub(super) fn spis(&self) -> impl Iterator<Item = u32> {
-        self.installed
-            .security_associations()
-            .iter()
-            .map(|sa| sa.spi.0)
+        self.installed.security_associations().iter().map(|sa| sa.spi.0)
     }
 
     /// Returns the member's estimate of the group's pseudotime in milliseconds.
     pub(super) fn pseudotime(&self, group_id: u32, now: Instant) -> Option<u64> {
-        let index = self
-            .member
-            .memberships()
-            .iter()
-            .position(|it| it.group_id() == group_id)?;
-        self.installed
-            .pseudotime(index as u16, self.clock.local_time(now))
+        let index = self.member.memberships().iter().position(|it| it.group_id() == group_id)?;
+        self.installed.pseudotime(index as u16, self.clock.local_time(now))
     }
 
     /// Sends an application packet with sequence number `number` to `port` at site `to`.
@@ -341,9 +310,7 @@ impl Site {
     pub(super) fn seal(&mut self, now: Instant, mut frame: Vec<u8>) -> Transmission {
         let mut collector = PacketCollector::default();
         let at = self.clock.local_time(self.stuck_at.unwrap_or(now));
-        let outcome = self
-            .outbound
-            .process_packet(&self.installed, at, &mut frame, &mut collector);
+        let outcome = self.outbound.process_packet(&self.installed, at, &mut frame, &mut collector);
         self.outbound.flush(at, &mut collector);
         match outcome {
             OutboundOutcome::Sealed(_) => Transmission::Sealed(collector.0),
@@ -375,12 +342,7 @@ impl Site {
         };
         let range = self
             .inbound
-            .process_packet(
-                &self.installed,
-                self.clock.local_time(now),
-                &outer,
-                &mut bytes,
-            )
+            .process_packet(&self.installed, self.clock.local_time(now), &outer, &mut bytes)
             .map_err(|rejection| {
                 if let (DropReason::UnknownSpi, Some(spi)) = (rejection.reason, rejection.spi) {
                     self.unknown_spi = Some((spi, outer.source, outer.destination));
@@ -410,9 +372,8 @@ fn member(
     now: Instant,
 ) -> GroupMember {
     // Rotate the list so that members prefer different key servers.
-    let key_servers: Vec<_> = (0..servers)
-        .map(|server| server::address((server + number) % servers))
-        .collect();
+    let key_servers: Vec<_> =
+        (0..servers).map(|server| server::address((server + number) % servers)).collect();
     let settings = |group_id| GroupSettings {
         scope: None,
         gdoi_certificate: None,
@@ -441,11 +402,7 @@ fn member(
         queues: QueueCount::ONE,
         timing: RetryTiming::default(),
     };
-    let groups = scenario
-        .two_groups
-        .then_some(SECOND_GROUP_ID)
-        .into_iter()
-        .chain([GROUP_ID]);
+    let groups = scenario.two_groups.then_some(SECOND_GROUP_ID).into_iter().chain([GROUP_ID]);
     GroupMember::new(groups.map(settings).collect(), mode, Vec::new(), now)
 }
 
@@ -472,9 +429,7 @@ fn build_packet(addresses: [IpAddr; 2], port: u16, number: u64) -> Vec<u8> {
         _ => unreachable!("all sites use one IP version"),
     };
     let mut packet = Vec::new();
-    ip.udp(5000, port)
-        .write(&mut packet, &number.to_be_bytes())
-        .expect("a small packet");
+    ip.udp(5000, port).write(&mut packet, &number.to_be_bytes()).expect("a small packet");
     packet
 }
 
@@ -486,11 +441,7 @@ fn build_roster(own: usize, scenario: Scenario) -> PeerTable {
     for site in 0..MAX_SITES {
         let public = key(site).public();
         for group in [GROUP_ID, SECOND_GROUP_ID] {
-            peers.set(
-                group,
-                application_address(site, scenario).into(),
-                Some(public),
-            );
+            peers.set(group, application_address(site, scenario).into(), Some(public));
         }
     }
     peers

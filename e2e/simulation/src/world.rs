@@ -147,9 +147,7 @@ impl World {
         let start = Instant::now();
         let mut entropy = Rng::new(seed, 2);
         Self {
-            servers: (0..servers)
-                .map(|number| Server::new(number, start, &mut entropy))
-                .collect(),
+            servers: (0..servers).map(|number| Server::new(number, start, &mut entropy)).collect(),
             sites: (0..sites)
                 .map(|number| Site::new(number, servers, scenario, FailureMode::FailClosed, start))
                 .collect(),
@@ -202,10 +200,7 @@ impl World {
     ) -> Result<Report, Violation> {
         scenario(&mut self).map_err(|failure| self.violation(failure))?;
         self.coverage.add("elections", self.consensus.elections);
-        self.coverage.add(
-            "commits reported as failed",
-            self.consensus.unacknowledged_commits,
-        );
+        self.coverage.add("commits reported as failed", self.consensus.unacknowledged_commits);
         for (feature, enabled) in self.scenario.features() {
             self.coverage.add(feature, enabled);
         }
@@ -218,12 +213,7 @@ impl World {
     }
 
     fn violation(&self, (rule, details): CheckFailure) -> Violation {
-        Violation {
-            seed: self.seed,
-            rule,
-            at: self.now - self.start,
-            how: details,
-        }
+        Violation { seed: self.seed, rule, at: self.now - self.start, how: details }
     }
 
     /// Creates the group and runs the simulation while it gets its first keys.
@@ -234,10 +224,7 @@ impl World {
             let rule = &mut policy.security_associations[0].rules[0];
             rule.destination_ports.clear();
         }
-        let second = self
-            .scenario
-            .two_groups
-            .then(|| second_group_policy(&policy));
+        let second = self.scenario.two_groups.then(|| second_group_policy(&policy));
         self.policies = [policy].into_iter().chain(second).collect();
         self.run_until(self.start + SETUP_DURATION)
     }
@@ -312,31 +299,20 @@ impl World {
     fn links(&self) -> Connectivity {
         let all = || 0..self.servers.len();
         let is_running = |one: usize| self.servers[one].is_running(self.now);
-        let reachable = |from, to| {
-            self.network
-                .is_reachable(Host::Server(from), Host::Server(to))
-        };
+        let reachable = |from, to| self.network.is_reachable(Host::Server(from), Host::Server(to));
         let bidirectional =
             |one, other| one == other || (reachable(one, other) && reachable(other, one));
         let linked = |one, other| is_running(one) && is_running(other) && bidirectional(one, other);
-        all()
-            .map(|one| all().map(|other| linked(one, other)).collect())
-            .collect()
+        all().map(|one| all().map(|other| linked(one, other)).collect()).collect()
     }
 
     /// Sends a datagram, and returns whether it will arrive once, intact and promptly.
     fn send(&mut self, from: Host, to: Host, payload: Payload) -> bool {
-        let packet = InFlightPacket {
-            from,
-            to,
-            payload,
-            corrupted: false,
-        };
+        let packet = InFlightPacket { from, to, payload, corrupted: false };
         if let Some(capture) = &mut self.capture {
             capture.push(packet.clone());
         }
-        self.network
-            .send(self.now, packet, &mut self.rng, &mut self.coverage)
+        self.network.send(self.now, packet, &mut self.rng, &mut self.coverage)
     }
 
     fn run_until(&mut self, end: Instant) -> Result<(), CheckFailure> {
@@ -355,14 +331,8 @@ impl World {
     }
 
     fn next_deadline(&self) -> Option<Instant> {
-        let servers = self
-            .servers
-            .iter()
-            .filter_map(|it| it.next_deadline(self.now));
-        let sites = self
-            .sites
-            .iter()
-            .filter_map(|it| it.next_deadline(self.now));
+        let servers = self.servers.iter().filter_map(|it| it.next_deadline(self.now));
+        let sites = self.sites.iter().filter_map(|it| it.next_deadline(self.now));
         servers
             .chain(sites)
             .chain(self.network.next_deadline())
@@ -411,24 +381,16 @@ impl World {
             for server in self.servers.iter_mut().filter(|it| it.is_running(self.now)) {
                 server.check_for_suspension(self.now, &mut self.entropy);
             }
-            for site in self
-                .sites
-                .iter_mut()
-                .filter(|it| it.is_control_plane_active(self.now))
-            {
+            for site in self.sites.iter_mut().filter(|it| it.is_control_plane_active(self.now)) {
                 let now = site.clock.local_time(self.now);
                 site.member.memberships_mut()[0].check_volume_limits(now, &[]);
             }
             self.administer();
-            for site in self
-                .sites
-                .iter_mut()
-                .filter(|site| site.is_control_plane_active(self.now))
+            for site in self.sites.iter_mut().filter(|site| site.is_control_plane_active(self.now))
             {
                 let (rejected, accepted) = site.inbound_counts;
                 let now = site.clock.local_time(self.now);
-                site.member
-                    .check_clock_skew(now, rejected, accepted, &mut self.entropy);
+                site.member.check_clock_skew(now, rejected, accepted, &mut self.entropy);
             }
         }
         self.check_overdue_packets()

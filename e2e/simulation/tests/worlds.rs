@@ -71,15 +71,7 @@ fn no_seed_violates_invariants_and_all_rare_events_are_covered() {
     println!("{summary}");
     assert!(summary.failures.is_empty());
     // Update this number when you add an event.
-    assert_eq!(
-        summary
-            .coverage
-            .0
-            .values()
-            .filter(|count| **count > 0)
-            .count(),
-        54
-    );
+    assert_eq!(summary.coverage.0.values().filter(|count| **count > 0).count(), 54);
 }
 
 #[test]
@@ -102,24 +94,10 @@ fn simulated_day_sends_plaintext_only_for_deny_rules() {
         "{}",
         day.coverage.get("unencrypted packets matching a deny rule")
     );
-    assert!(
-        day.coverage.get("packets sealed") > 80_000,
-        "{}",
-        day.coverage.get("packets sealed")
-    );
-    assert!(
-        day.coverage
-            .get("packets that must arrive during faults, with a primary")
-            > 90_000
-    );
-    assert!(
-        day.coverage.get("rekeys accepted") > 4 * 23,
-        "a rekey an hour"
-    );
-    assert!(
-        day.coverage.get("elections") > 1,
-        "the first primary was lost"
-    );
+    assert!(day.coverage.get("packets sealed") > 80_000, "{}", day.coverage.get("packets sealed"));
+    assert!(day.coverage.get("packets that must arrive during faults, with a primary") > 90_000);
+    assert!(day.coverage.get("rekeys accepted") > 4 * 23, "a rekey an hour");
+    assert!(day.coverage.get("elections") > 1, "the first primary was lost");
     assert!(day.coverage.get("members restarted") > 1);
     for bug in [InjectedBug::OpenMember, InjectedBug::WideDeny] {
         let violation = run_day(0, Some(bug)).expect_err("the injected bug must leak plaintext");
@@ -186,10 +164,7 @@ fn member_registering_after_key_server_suspension_reaches_all_peers_immediately(
     for (seconds, corrected) in [(15, true), (15, false), (3_600, true), (3_600, false)] {
         for seed in 0..5 {
             let time = Duration::from_secs(seconds);
-            let event = Disruption::Suspend {
-                duration: time,
-                corrected,
-            };
+            let event = Disruption::Suspend { duration: time, corrected };
             let elapsed =
                 run_event(seed, event).unwrap_or_else(|violation| panic!("{event:?}: {violation}"));
             println!("{event:?}, seed {seed}: converged after {elapsed:?}");

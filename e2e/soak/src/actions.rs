@@ -26,11 +26,7 @@ const OPERATOR: &str = "deployment/getvpn-operator";
 pub(crate) fn perform(world: &World, action: &Action) -> Result<()> {
     match *action {
         Action::Rollout { workload } => roll_out(world, workload),
-        Action::Scale {
-            workload,
-            replicas,
-            seconds,
-        } => {
+        Action::Scale { workload, replicas, seconds } => {
             let scale = |replicas| {
                 for_both(
                     world,
@@ -78,10 +74,7 @@ pub(crate) fn perform(world: &World, action: &Action) -> Result<()> {
             }
             Ok(())
         }
-        Action::ChangeCipher {
-            ref cipher,
-            lifetime,
-        } => {
+        Action::ChangeCipher { ref cipher, lifetime } => {
             let mut patch = json!({ "spec": { "lifetimeSeconds": lifetime, "transform": { "encryption": cipher } } });
             if world.options.pair_keys {
                 // Pair keys have only one cipher, so this switches them on and off.
@@ -89,15 +82,11 @@ pub(crate) fn perform(world: &World, action: &Action) -> Result<()> {
                     json!((cipher == "AES256GCM").then_some("Pairs"));
             }
             let object = format!("-n {OPERATOR_NAMESPACE} securityassociation {GROUP}");
-            world
-                .kubectl(&format!("patch {object} --type=merge -p {patch}"))
-                .map(drop)
+            world.kubectl(&format!("patch {object} --type=merge -p {patch}")).map(drop)
         }
         Action::ChangeNetworkPolicy { port } => {
             let policies = Twin::BOTH.map(|twin| manifests::network_policy(twin, port));
-            wait_for("the policy to change", || {
-                manifests::apply(world, &policies).map(Some)
-            })
+            wait_for("the policy to change", || manifests::apply(world, &policies).map(Some))
         }
         Action::DenyOutsiders { seconds } => deny_outsiders(world, seconds),
         Action::RelabelPods { workload } => {
@@ -110,10 +99,9 @@ pub(crate) fn perform(world: &World, action: &Action) -> Result<()> {
         }
         Action::UnlabelNamespace { tier, seconds } => unlabel_namespace(world, tier, seconds),
         Action::Protect { interrupt } => protection::protect(world, interrupt),
-        Action::Unprotect {
-            ref tiers,
-            interrupt,
-        } => protection::unprotect(world, tiers, interrupt),
+        Action::Unprotect { ref tiers, interrupt } => {
+            protection::unprotect(world, tiers, interrupt)
+        }
         Action::Upgrade {} => upgrade(world),
     }
 }
@@ -126,9 +114,7 @@ fn sleep(seconds: u32) {
 fn for_both(world: &World, workload: Workload, arguments: &str) -> Result<()> {
     let run = |twin: Twin| {
         let namespace = twin.namespace(workload.tier());
-        world
-            .kubectl(&format!("-n {namespace} {arguments}"))
-            .map(drop)
+        world.kubectl(&format!("-n {namespace} {arguments}")).map(drop)
     };
     std::thread::scope(|scope| {
         let plain = scope.spawn(|| run(Twin::Plain));
@@ -137,28 +123,20 @@ fn for_both(world: &World, workload: Workload, arguments: &str) -> Result<()> {
 }
 
 fn restart(world: &World, object: &str) -> Result<()> {
-    world
-        .kubectl(&format!("-n {OPERATOR_NAMESPACE} rollout restart {object}"))
-        .map(drop)
+    world.kubectl(&format!("-n {OPERATOR_NAMESPACE} rollout restart {object}")).map(drop)
 }
 
 fn roll_out(world: &World, workload: Workload) -> Result<()> {
     // A Deployment starts the new pod first, so it must lose nothing.
     let fault = Fault::Interruption(vec![workload], Window::PodReplaced);
     let _fault = workload.is_stateful().then(|| world.begin(fault));
-    for_both(
-        world,
-        workload,
-        &format!("rollout restart {}", workload.object()),
-    )
+    for_both(world, workload, &format!("rollout restart {}", workload.object()))
 }
 
 fn stop_operator(world: &World, seconds: u32) -> Result<()> {
     let _fault = world.begin(Fault::Outage(Dependency::Operator));
     let scale = |replicas| {
-        world.kubectl(&format!(
-            "-n {OPERATOR_NAMESPACE} scale {OPERATOR} --replicas={replicas}"
-        ))
+        world.kubectl(&format!("-n {OPERATOR_NAMESPACE} scale {OPERATOR} --replicas={replicas}"))
     };
     scale(0)?;
     sleep(seconds);
@@ -212,10 +190,7 @@ fn unlabel_namespace(world: &World, tier: Tier, seconds: u32) -> Result<()> {
         return Ok(());
     }
     let _fault = world.begin(Fault::Outage(Dependency::Label(tier)));
-    let label = format!(
-        "label namespace {} getvpn.dev/injection",
-        Twin::Protected.namespace(tier)
-    );
+    let label = format!("label namespace {} getvpn.dev/injection", Twin::Protected.namespace(tier));
     world.kubectl(&format!("{label}-"))?;
     sleep(seconds);
     world.kubectl(&format!("{label}=enabled")).map(drop)
@@ -234,22 +209,13 @@ fn upgrade(world: &World) -> Result<()> {
     let mut helm = Command::new(helm_path(&world.cluster.paths)?);
     helm.env("KUBECONFIG", world.cluster.paths.kubeconfig());
     helm.args(["upgrade", "getvpn"]).arg(chart);
-    helm.args([
-        "-n",
-        OPERATOR_NAMESPACE,
-        "--set",
-        values,
-        "--wait",
-        "--timeout=10m",
-    ]);
+    helm.args(["-n", OPERATOR_NAMESPACE, "--set", values, "--wait", "--timeout=10m"]);
     processes::run(&mut helm).context("the upgrade failed")?;
     runtime::lock(&world.plugin).clone_from(plugin);
     perform(world, &Action::Rekey { keys: Keys::Next })?;
     if world.has_sidecars() {
         health::wait_for_rollouts(world)?;
-        let pods = Workload::ALL
-            .into_iter()
-            .flat_map(|it| world.pods_of(Twin::Protected, it));
+        let pods = Workload::ALL.into_iter().flat_map(|it| world.pods_of(Twin::Protected, it));
         let old = Vec::from_iter(pods.flat_map(|pod| addresses(&pod)).map(State::OldSidecar));
         world.history().replace(|_| false, &old, world.now());
         Workload::lasting().try_for_each(|workload| roll_out(world, workload))?;

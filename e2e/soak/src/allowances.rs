@@ -103,12 +103,7 @@ impl Allowances {
     }
 
     fn add(&mut self, cause: Cause, span: Span, workloads: &[Workload], node: Option<Node>) {
-        self.0.extend(workloads.iter().map(|&workload| Allowance {
-            cause,
-            span,
-            workload,
-            node,
-        }));
+        self.0.extend(workloads.iter().map(|&workload| Allowance { cause, span, workload, node }));
     }
 
     /// `protect` and `unprotect` restart only the protected copy. A Deployment starts its new pod
@@ -149,10 +144,7 @@ impl Allowances {
             let current = spans.iter().find(|it| it.contains(Span::at(outage.start)));
             current.map_or(outage.start, |it| it.end)
         };
-        let migration = Tier::ALL
-            .map(protected_until)
-            .into_iter()
-            .fold(f64::INFINITY, f64::min);
+        let migration = Tier::ALL.map(protected_until).into_iter().fold(f64::INFINITY, f64::min);
         if migration < outage.end {
             let end = outage.end + Window::SkippedMember.seconds();
             self.add(
@@ -190,9 +182,7 @@ impl Allowances {
             }
         };
         let mut waits = Vec::from_iter(dependencies.into_iter().flat_map(|dependency| {
-            downtimes(history, dependency)
-                .into_iter()
-                .map(move |wait| (dependency, wait))
+            downtimes(history, dependency).into_iter().map(move |wait| (dependency, wait))
         }));
         waits.sort_by(|a, b| a.1.start.total_cmp(&b.1.start));
         let mut open = interruption.widen(0.0, window.seconds());
@@ -238,10 +228,7 @@ impl Allowances {
 /// Returns when a fault kept a dependency down. One that is down for another reason, or for too
 /// long after its fault, excuses nothing.
 pub(crate) fn downtimes(history: &History, dependency: Dependency) -> Vec<Span> {
-    let faults = history
-        .faults
-        .iter()
-        .filter(|(fault, _)| *fault == Fault::Outage(dependency));
+    let faults = history.faults.iter().filter(|(fault, _)| *fault == Fault::Outage(dependency));
     let mut found = Vec::new();
     for (_, fault) in faults {
         // No probe sees that an agent hangs, and these faults end when their end is observed.
@@ -249,15 +236,10 @@ pub(crate) fn downtimes(history: &History, dependency: Dependency) -> Vec<Span> 
             found.push(*fault);
         }
         let limit = fault.widen(0.0, Window::Failover.seconds());
-        let observed = history
-            .spans(&State::Down(dependency))
-            .iter()
-            .filter(|down| down.overlaps(limit));
+        let observed =
+            history.spans(&State::Down(dependency)).iter().filter(|down| down.overlaps(limit));
         found.extend(observed.map(|down| {
-            Span::new(
-                (down.start - PROBE_DELAY).max(limit.start),
-                down.end.min(limit.end),
-            )
+            Span::new((down.start - PROBE_DELAY).max(limit.start), down.end.min(limit.end))
         }));
     }
     found

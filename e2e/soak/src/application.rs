@@ -45,9 +45,7 @@ impl Tier {
     pub(crate) const ALL: [Self; 3] = [Self::Front, Self::Shop, Self::Data];
 
     pub(crate) fn from_protected_namespace(namespace: &str) -> Option<Self> {
-        Self::ALL
-            .into_iter()
-            .find(|tier| Twin::Protected.namespace(*tier) == namespace)
+        Self::ALL.into_iter().find(|tier| Twin::Protected.namespace(*tier) == namespace)
     }
 }
 
@@ -161,11 +159,7 @@ impl Workload {
 
     /// Returns the object as kubectl names it.
     pub(crate) fn object(self) -> String {
-        let kind = if self.is_stateful() {
-            "statefulset"
-        } else {
-            "deployment"
-        };
+        let kind = if self.is_stateful() { "statefulset" } else { "deployment" };
         format!("{kind}/{}", self.name())
     }
 }

@@ -39,20 +39,13 @@ pub(crate) fn watch(world: &World, node: Node) -> Result<()> {
         let Ok(capture) = LiveCapture::start(&namespace, (), on_frame) else {
             continue;
         };
-        let drain = || {
-            frames
-                .try_iter()
-                .for_each(|frame| record(world, node, &frame))
-        };
+        let drain = || frames.try_iter().for_each(|frame| record(world, node, &frame));
         while world.tick(INTERVAL) && init.is_alive() {
             drain();
         }
         let ((), dropped) = capture.finish()?;
         drain();
-        ensure!(
-            dropped == 0,
-            "the capture on {name} missed {dropped} packets"
-        );
+        ensure!(dropped == 0, "the capture on {name} missed {dropped} packets");
     }
     Ok(())
 }
@@ -73,10 +66,5 @@ fn record(world: &World, node: Node, (twin, time, frame): &(Twin, Duration, Vec<
     });
     let time = world.time_of(k8s_openapi::jiff::Timestamp::UNIX_EPOCH + *time);
     let packet = format!("{packet} on node {}", node.0);
-    world.history().plaintext.push(Plaintext {
-        time,
-        kind,
-        source,
-        packet,
-    });
+    world.history().plaintext.push(Plaintext { time, kind, source, packet });
 }

@@ -19,20 +19,14 @@ const INTERVAL: Duration = Duration::from_secs(1);
 /// Records [`State::Down`] until the run is over.
 pub(crate) fn watch(world: &World) -> Result<()> {
     testbed::namespace::enter(&netns::name_for(&world.cluster.paths, CONTROL_MACHINE))?;
-    let record = |dependency, works: bool| {
-        world
-            .history()
-            .set(State::Down(dependency), !works, world.now())
-    };
+    let record =
+        |dependency, works: bool| world.history().set(State::Down(dependency), !works, world.now());
     while world.tick(INTERVAL) {
         // The webhook's Service has only ready pods, and sends requests to any of them.
         let mut operators = world.pods_with_label("app.kubernetes.io/component", "operator");
         operators.retain(is_endpoint);
         let leaders = read_gauges(&operators, "getvpn_operator_leader");
-        record(
-            Dependency::Operator,
-            leaders.contains(&Some(true)) && !leaders.contains(&None),
-        );
+        record(Dependency::Operator, leaders.contains(&Some(true)) && !leaders.contains(&None));
 
         let key_servers = world.pods_with_label("getvpn.dev/role", "key-server");
         record(
@@ -45,9 +39,7 @@ pub(crate) fn watch(world: &World) -> Result<()> {
             let name = CLUSTER_CONFIG.node(node.0).name;
             record(
                 Dependency::Agent(node),
-                agents
-                    .iter()
-                    .any(|pod| node_name(pod) == name && is_endpoint(pod)),
+                agents.iter().any(|pod| node_name(pod) == name && is_endpoint(pod)),
             );
         }
     }
@@ -57,10 +49,7 @@ pub(crate) fn watch(world: &World) -> Result<()> {
 /// Returns for each pod whether `gauge` is 1, or `None` if it does not respond.
 fn read_gauges(pods: &[Pod], gauge: &str) -> Vec<Option<bool>> {
     let read = |pod| {
-        let address: SocketAddr = prometheus::target(pod)?["targets"][0]
-            .as_str()?
-            .parse()
-            .ok()?;
+        let address: SocketAddr = prometheus::target(pod)?["targets"][0].as_str()?.parse().ok()?;
         let metrics = requests::http(address, "GET /metrics HTTP/1.0\r\n\r\n").ok()?;
         let mut lines = metrics.lines();
         Some(lines.any(|line| line.split([' ', '{']).next() == Some(gauge) && line.ends_with(" 1")))
@@ -68,9 +57,6 @@ fn read_gauges(pods: &[Pod], gauge: &str) -> Vec<Option<bool>> {
     // A pod that hangs must not delay the others.
     std::thread::scope(|scope| {
         let threads = Vec::from_iter(pods.iter().map(|pod| scope.spawn(move || read(pod))));
-        threads
-            .into_iter()
-            .map(|thread| thread.join().ok()?)
-            .collect()
+        threads.into_iter().map(|thread| thread.join().ok()?).collect()
     })
 }

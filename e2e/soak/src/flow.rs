@@ -21,14 +21,8 @@ pub(crate) enum Kind {
 }
 
 impl Kind {
-    pub(crate) const ALL: [Self; 6] = [
-        Self::Http,
-        Self::Sql,
-        Self::Replica,
-        Self::Etcd,
-        Self::Udp,
-        Self::Job,
-    ];
+    pub(crate) const ALL: [Self; 6] =
+        [Self::Http, Self::Sql, Self::Replica, Self::Etcd, Self::Udp, Self::Job];
 
     pub(crate) fn name(self) -> String {
         format!("{self:?}").to_lowercase()
@@ -78,20 +72,14 @@ pub(crate) struct Flow {
 }
 
 impl Flow {
-    pub(crate) const JOB: Self = Self {
-        kind: Kind::Job,
-        client: Some(Workload::Job),
-    };
+    pub(crate) const JOB: Self = Self { kind: Kind::Job, client: Some(Workload::Job) };
 
     /// Returns the flows that run all the time.
     pub(crate) fn continuous() -> impl Iterator<Item = Self> {
         let kinds = Kind::ALL.into_iter().filter(|kind| *kind != Kind::Job);
         let clients = [Some(Workload::Client1), Some(Workload::Client2)];
         let members = kinds.flat_map(move |kind| clients.map(|client| Self { kind, client }));
-        members.chain([Self {
-            kind: Kind::Http,
-            client: None,
-        }])
+        members.chain([Self { kind: Kind::Http, client: None }])
     }
 
     pub(crate) fn passes(self, workload: Workload) -> bool {
@@ -99,9 +87,7 @@ impl Flow {
     }
 
     pub(crate) fn passes_node(self, node: Node) -> bool {
-        node.workloads()
-            .into_iter()
-            .any(|workload| self.passes(workload))
+        node.workloads().into_iter().any(|workload| self.passes(workload))
     }
 
     /// Returns whether a failure of `plain` shows that this flow would fail without getvpn.
@@ -115,9 +101,7 @@ impl Flow {
 
 impl fmt::Display for Flow {
     fn fmt(&self, formatter: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let client = self
-            .client
-            .map_or("the outsider".to_owned(), Workload::name);
+        let client = self.client.map_or("the outsider".to_owned(), Workload::name);
         write!(formatter, "{} from {client}", self.kind.name())
     }
 }

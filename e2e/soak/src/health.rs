@@ -41,10 +41,7 @@ pub(crate) fn wait_for_rollouts(world: &World) -> Result<()> {
         let images = getvpn.filter_map(|pod| pod.spec?.containers.pop()?.image);
         let tags =
             BTreeSet::from_iter(images.filter_map(|it| Some(it.rsplit_once(':')?.1.to_owned())));
-        ensure!(
-            tags.len() == 1,
-            "the operator and the key servers run {tags:?}"
-        );
+        ensure!(tags.len() == 1, "the operator and the key servers run {tags:?}");
         Ok(Some(()))
     })
 }
@@ -52,17 +49,9 @@ pub(crate) fn wait_for_rollouts(world: &World) -> Result<()> {
 fn is_rolled_out(workload: &Value) -> bool {
     let status = &workload["status"];
     let counts = match &workload["spec"]["replicas"] {
-        Value::Null => [
-            "desiredNumberScheduled",
-            "updatedNumberScheduled",
-            "numberReady",
-        ]
-        .map(|it| &status[it]),
-        replicas => [
-            replicas,
-            &status["updatedReplicas"],
-            &status["readyReplicas"],
-        ],
+        Value::Null => ["desiredNumberScheduled", "updatedNumberScheduled", "numberReady"]
+            .map(|it| &status[it]),
+        replicas => [replicas, &status["updatedReplicas"], &status["readyReplicas"]],
     };
     status["observedGeneration"] == workload["metadata"]["generation"]
         && counts.iter().all(|it| *it == counts[0])
@@ -73,12 +62,7 @@ pub(crate) fn wait_for_traffic(world: &World) -> Result<()> {
     wait_for("all flows to work", || {
         let (history, since) = (world.history(), world.now() - QUIET);
         let recent = Vec::from_iter(
-            history
-                .requests
-                .iter()
-                .rev()
-                .take(10_000)
-                .filter(|it| it.span.end > since),
+            history.requests.iter().rev().take(10_000).filter(|it| it.span.end > since),
         );
         if let Some(failed) = recent.iter().find(|it| it.error.is_some()) {
             bail!("{} {}: {:?}", failed.twin.name(), failed.flow, failed.error);
@@ -96,13 +80,9 @@ pub(crate) fn wait_for_convergence(world: &World, since: f64) -> Result<()> {
     wait_for_traffic(world)?;
     wait_for("the protected CronJob to succeed", || {
         let history = world.history();
-        let mut jobs = history
-            .requests
-            .iter()
-            .filter(|it| (it.flow, it.twin) == (Flow::JOB, Twin::Protected));
-        Ok(jobs
-            .any(|it| it.span.end > since && it.error.is_none())
-            .then_some(()))
+        let mut jobs =
+            history.requests.iter().filter(|it| (it.flow, it.twin) == (Flow::JOB, Twin::Protected));
+        Ok(jobs.any(|it| it.span.end > since && it.error.is_none()).then_some(()))
     })?;
     wait_for("conditions and alerts to clear", || {
         let history = world.history();

@@ -170,9 +170,7 @@ impl History {
     }
 
     pub(crate) fn holds(&self, state: &State) -> bool {
-        self.spans(state)
-            .last()
-            .is_some_and(|span| span.end.is_infinite())
+        self.spans(state).last().is_some_and(|span| span.end.is_infinite())
     }
 
     pub(crate) fn spans(&self, state: &State) -> &[Span] {

@@ -21,9 +21,7 @@ fn enter(world: &World, twin: Twin, client: Option<Workload>) -> Option<ProcessR
         Some(workload) => world.pods_of(twin, workload),
         None => world.pods_named(OUTSIDE, &Workload::Client1.name()),
     };
-    let process = pods
-        .iter()
-        .find_map(|pod| processes_of(pod, "sleep").pop())?;
+    let process = pods.iter().find_map(|pod| processes_of(pod, "sleep").pop())?;
     let network = File::open(format!("/proc/{}/ns/net", process.pid)).ok()?;
     setns(network, CloneFlags::CLONE_NEWNET).ok()?;
     Some(process)
@@ -39,10 +37,7 @@ fn in_each_pod(
 ) {
     while world.tick(Duration::from_secs(1)) {
         let run = || enter(world, twin, client).map(&work);
-        if !matches!(
-            std::thread::scope(|scope| scope.spawn(run).join()),
-            Ok(Some(()))
-        ) {
+        if !matches!(std::thread::scope(|scope| scope.spawn(run).join()), Ok(Some(()))) {
             without_pod();
         }
     }
@@ -51,12 +46,7 @@ fn in_each_pod(
 pub(crate) fn send(world: &World, services: &Services, twin: Twin, flow: Flow) {
     let record = |start, error| {
         let span = Span::new(start, world.now());
-        world.history().requests.push(Request {
-            twin,
-            flow,
-            span,
-            error,
-        });
+        world.history().requests.push(Request { twin, flow, span, error });
     };
     // On a dual-stack cluster, the second client uses the second IP version.
     let addresses = services.addresses(twin, flow.kind.servers()[0]);
@@ -100,9 +90,7 @@ pub(crate) fn try_denied(
     };
     let should_be_denied = || {
         let history = world.history();
-        let is_protected = Tier::ALL
-            .iter()
-            .all(|it| history.holds(&State::Protected(*it)));
+        let is_protected = Tier::ALL.iter().all(|it| history.holds(&State::Protected(*it)));
         match denied {
             Denied::ByNetworkPolicy => history.enforces_policies || is_protected,
             Denied::AsOutsider => is_protected && history.holds(&State::Strict(Tier::Data)),
@@ -117,10 +105,7 @@ pub(crate) fn try_denied(
                 let start = world.now();
                 let result = TcpStream::connect_timeout(address, Duration::from_millis(500));
                 let span = Span::new(start, world.now());
-                world
-                    .history()
-                    .attempts
-                    .push((denied, span, result.is_ok()));
+                world.history().attempts.push((denied, span, result.is_ok()));
             }
         }
     };

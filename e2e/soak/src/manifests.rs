@@ -37,20 +37,14 @@ pub(crate) fn deploy(world: &World) -> Result<Services> {
     apply(world, &objects)?;
 
     let mut services = Services(BTreeMap::new());
-    for (twin, workload) in Twin::BOTH
-        .iter()
-        .flat_map(|twin| servers().map(move |it| (*twin, it)))
+    for (twin, workload) in Twin::BOTH.iter().flat_map(|twin| servers().map(move |it| (*twin, it)))
     {
         let namespace = twin.namespace(workload.tier());
-        let mut service = world
-            .cluster
-            .json(&["-n", &namespace, "service", &workload.role()])?;
+        let mut service = world.cluster.json(&["-n", &namespace, "service", &workload.role()])?;
         let addresses: Vec<IpAddr> = serde_json::from_value(service["spec"]["clusterIPs"].take())?;
         let port = workload.port().context("a server has a port")?;
         let addresses = addresses.into_iter().map(|ip| SocketAddr::new(ip, port));
-        services
-            .0
-            .insert((twin, workload.role()), addresses.collect());
+        services.0.insert((twin, workload.role()), addresses.collect());
     }
 
     let mut outsider = workload(Twin::Plain, Workload::Client1, &services);
@@ -67,10 +61,7 @@ pub(crate) fn deploy(world: &World) -> Result<Services> {
 pub(crate) fn apply(world: &World, objects: &[Value]) -> Result<()> {
     let list = json!({ "apiVersion": "v1", "kind": "List", "items": objects });
     let apply = ["apply", "--server-side", "-f", "-"];
-    world
-        .cluster
-        .kubectl_with_input(&apply, &list.to_string())
-        .map(drop)
+    world.cluster.kubectl_with_input(&apply, &list.to_string()).map(drop)
 }
 
 fn servers() -> impl Iterator<Item = Workload> {
@@ -88,11 +79,7 @@ fn object(version: &str, kind: &str, namespace: &str, name: &str, spec: &Value) 
 }
 
 fn service(twin: Twin, workload: Workload) -> Value {
-    let protocol = if workload == Workload::Echo {
-        "UDP"
-    } else {
-        "TCP"
-    };
+    let protocol = if workload == Workload::Echo { "UDP" } else { "TCP" };
     let spec = json!({
         "ipFamilyPolicy": "PreferDualStack",
         "selector": { "role": workload.role() },
@@ -125,13 +112,7 @@ pub(crate) fn network_policy(twin: Twin, unused_port: u16) -> Value {
         ],
     });
     let namespace = twin.namespace(Tier::Data);
-    object(
-        "networking.k8s.io/v1",
-        "NetworkPolicy",
-        &namespace,
-        "primary",
-        &spec,
-    )
+    object("networking.k8s.io/v1", "NetworkPolicy", &namespace, "primary", &spec)
 }
 
 fn node_selector(node: Node) -> Value {
@@ -176,19 +157,10 @@ fn workload(twin: Twin, workload: Workload, services: &Services) -> Value {
 fn container(twin: Twin, workload: Workload, services: &Services) -> Value {
     // On a dual-stack cluster, these two hops use different IP versions.
     let environment = [
-        (
-            "API_SOCKET",
-            services
-                .addresses(twin, Workload::Api2)
-                .last()
-                .map(ToString::to_string),
-        ),
+        ("API_SOCKET", services.addresses(twin, Workload::Api2).last().map(ToString::to_string)),
         (
             "PRIMARY_IP",
-            services
-                .addresses(twin, Workload::Primary)
-                .first()
-                .map(|it| it.ip().to_string()),
+            services.addresses(twin, Workload::Primary).first().map(|it| it.ip().to_string()),
         ),
         ("MARKER", Some(twin.marker())),
         ("NAMESPACE", Some(twin.namespace(workload.tier()))),

@@ -87,36 +87,22 @@ fn on_pod(world: &World, old: Option<&Pod>, new: Option<&Pod>) {
             _ => "is not ready",
         };
         let address = pod.status.as_ref().and_then(|it| it.pod_ip.as_deref());
-        let text = format!(
-            "pod {namespace}/{} {} {state}",
-            pod.name_any(),
-            address.unwrap_or("-")
-        );
+        let text = format!("pod {namespace}/{} {} {state}", pod.name_any(), address.unwrap_or("-"));
         world.history().notes.push((now, text));
     }
-    let twin = Twin::BOTH
-        .into_iter()
-        .find(|it| namespace.starts_with(it.name()));
-    let workload = Workload::ALL
-        .into_iter()
-        .find(|it| it.name() == label(pod, "app"));
+    let twin = Twin::BOTH.into_iter().find(|it| namespace.starts_with(it.name()));
+    let workload = Workload::ALL.into_iter().find(|it| it.name() == label(pod, "app"));
     match twin.zip(workload) {
         Some((twin, Workload::Job)) if old.map(phase) != new.map(phase) => {
             record_job(world, twin, new);
         }
         Some((Twin::Protected, workload)) if has_changed && workload.port().is_some() => {
-            world
-                .history()
-                .endpoint_changes
-                .push((workload, is_ready, now));
+            world.history().endpoint_changes.push((workload, is_ready, now));
         }
         _ => {}
     }
     if let (Some(Twin::Protected), Some(workload)) = (twin, workload) {
-        world
-            .history()
-            .creations
-            .extend(old.is_none().then_some((workload, now)));
+        world.history().creations.extend(old.is_none().then_some((workload, now)));
         record_marked_pods(world, workload);
     }
 }
@@ -127,9 +113,7 @@ fn record_marked_pods(world: &World, changed: Workload) {
     let pods = Vec::from_iter(servers().flat_map(|it| world.pods_of(Twin::Protected, it)));
     let holds = pods.iter().any(is_marked_unready) && !pods.iter().any(is_endpoint);
     for workload in servers() {
-        world
-            .history()
-            .set(State::MarkedUnready(workload), holds, world.now());
+        world.history().set(State::MarkedUnready(workload), holds, world.now());
     }
 }
 
@@ -163,19 +147,12 @@ fn on_status(world: &World, old: Option<&DynamicObject>, new: Option<&DynamicObj
     let Some(object) = new.or(old) else { return };
     let (namespace, now) = (object.namespace().unwrap_or_default(), world.now());
     let status = new.map_or(&Value::Null, |it| &it.data["status"]);
-    let conditions = status["conditions"]
-        .as_array()
-        .map_or(&[][..], Vec::as_slice);
-    let problems = conditions
-        .iter()
-        .filter(|it| it["type"] == "Ready" && it["status"] != "True");
+    let conditions = status["conditions"].as_array().map_or(&[][..], Vec::as_slice);
+    let problems = conditions.iter().filter(|it| it["type"] == "Ready" && it["status"] != "True");
     let tier = Tier::from_protected_namespace(&namespace);
     let subject = tier.map_or(Subject::KeyServers, Subject::Namespace);
     let problems = problems.map(|condition| {
-        State::Condition(
-            condition["reason"].as_str().unwrap_or_default().to_owned(),
-            subject,
-        )
+        State::Condition(condition["reason"].as_str().unwrap_or_default().to_owned(), subject)
     });
     let is_own = |state: &State| matches!(state, State::Condition(_, other) if *other == subject);
     let mut history = world.history();
@@ -185,30 +162,18 @@ fn on_status(world: &World, old: Option<&DynamicObject>, new: Option<&DynamicObj
             status["keyServers"]["primary"].as_str().map(str::to_owned);
         return;
     };
-    let is_migrated = conditions
-        .iter()
-        .any(|it| it["type"] == "Migrated" && it["status"] == "True");
+    let is_migrated =
+        conditions.iter().any(|it| it["type"] == "Migrated" && it["status"] == "True");
     let is_current = status["observedGeneration"].as_i64() == object.metadata.generation;
-    let step = status["migration"]["step"]
-        .as_str()
-        .filter(|_| is_migrated && is_current);
-    history.set(
-        State::Encrypted(tier),
-        matches!(step, Some("Bidirectional" | "Strict")),
-        now,
-    );
+    let step = status["migration"]["step"].as_str().filter(|_| is_migrated && is_current);
+    history.set(State::Encrypted(tier), matches!(step, Some("Bidirectional" | "Strict")), now);
     history.set(State::Strict(tier), step == Some("Strict"), now);
 }
 
 /// Links the logs of all containers into the results, because the kubelet deletes them with their pods.
 pub(crate) fn keep_logs(world: &World) {
-    let list = |directory| {
-        fs::read_dir(directory)
-            .into_iter()
-            .flatten()
-            .flatten()
-            .map(|it| it.path())
-    };
+    let list =
+        |directory| fs::read_dir(directory).into_iter().flatten().flatten().map(|it| it.path());
     let output = world.output.join("pods");
     let _ = fs::create_dir_all(&output);
     while world.tick(Duration::from_secs(2)) {
@@ -235,10 +200,7 @@ mod tests {
         for (conditions, expected) in [
             (vec![failed("Ready", None)], true),
             (vec![failed("Ready", Some("ReadinessGatesNotReady"))], false),
-            (
-                vec![failed("Ready", None), failed("ContainersReady", None)],
-                false,
-            ),
+            (vec![failed("Ready", None), failed("ContainersReady", None)], false),
         ] {
             let pod = from_value(json!({ "status": { "conditions": conditions } }));
             assert_eq!(is_marked_unready(&pod.expect("a pod")), expected);

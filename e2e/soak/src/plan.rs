@@ -162,9 +162,7 @@ impl std::fmt::Display for Action {
 }
 
 pub(crate) fn format(events: &[Event]) -> String {
-    let lines = events
-        .iter()
-        .filter_map(|event| serde_json::to_string(event).ok());
+    let lines = events.iter().filter_map(|event| serde_json::to_string(event).ok());
     lines.map(|line| format!("- {line}\n")).collect()
 }
 
@@ -200,10 +198,7 @@ pub(crate) fn generate(seed: u64, minutes: u32) -> Vec<Event> {
     let mut rng = Rng::with_seed(seed);
     let (mut events, mut at) = (Vec::new(), 5);
     if seed.is_multiple_of(4) {
-        events.push(Event {
-            at,
-            action: Action::Upgrade {},
-        });
+        events.push(Event { at, action: Action::Upgrade {} });
         at += 60;
     }
     let mut busy_until = BTreeMap::new();
@@ -217,11 +212,7 @@ pub(crate) fn generate(seed: u64, minutes: u32) -> Vec<Event> {
             *until = at + seconds + 20;
         }
         events.extend(actions.into_iter().map(|action| Event { at, action }));
-        at += if rng.u8(0..3) == 0 {
-            rng.u32(0..8)
-        } else {
-            rng.u32(15..50)
-        };
+        at += if rng.u8(0..3) == 0 { rng.u32(0..8) } else { rng.u32(15..50) };
     }
     events
 }
@@ -256,28 +247,18 @@ fn choose(rng: &mut Rng) -> (Vec<Action>, u32) {
         17..22 => Action::Suspend { process, seconds },
         22 => Action::StopOperator { seconds },
         23..25 => Action::RolloutGetvpn {},
-        25 => Action::BlockEncryption {
-            workload,
-            seconds: seconds + 30,
-        },
-        26..28 => Action::Rekey {
-            keys: pick(rng, &[Keys::Next, Keys::All, Keys::KeyEncryptionKey]),
-        },
+        25 => Action::BlockEncryption { workload, seconds: seconds + 30 },
+        26..28 => {
+            Action::Rekey { keys: pick(rng, &[Keys::Next, Keys::All, Keys::KeyEncryptionKey]) }
+        }
         28 => Action::ChangeCipher {
             cipher: pick(rng, &["AES256GCM", "AES128GCM", "ChaCha20Poly1305"]).to_owned(),
             lifetime: rng.u32(300..900),
         },
-        29 => Action::ChangeNetworkPolicy {
-            port: rng.u16(9001..9100),
-        },
-        30 => Action::DenyOutsiders {
-            seconds: seconds + 90,
-        },
+        29 => Action::ChangeNetworkPolicy { port: rng.u16(9001..9100) },
+        30 => Action::DenyOutsiders { seconds: seconds + 90 },
         31..33 => Action::RelabelPods { workload },
-        33 => Action::UnlabelNamespace {
-            tier: workload.tier(),
-            seconds,
-        },
+        33 => Action::UnlabelNamespace { tier: workload.tier(), seconds },
         _ => return (choose_protection(rng), 200),
     };
     (vec![action], seconds + 20)
@@ -285,17 +266,11 @@ fn choose(rng: &mut Rng) -> (Vec<Action>, u32) {
 
 /// Turns encryption off and on again. Each command but the last may be interrupted.
 fn choose_protection(rng: &mut Rng) -> Vec<Action> {
-    let tiers = if rng.bool() {
-        Tier::ALL.to_vec()
-    } else {
-        vec![pick(rng, &Tier::ALL)]
-    };
+    let tiers = if rng.bool() { Tier::ALL.to_vec() } else { vec![pick(rng, &Tier::ALL)] };
     let interrupt = rng.bool().then(|| rng.u32(1..30));
     let mut actions = vec![Action::Unprotect { tiers, interrupt }];
     if rng.bool() {
-        actions.push(Action::Protect {
-            interrupt: Some(rng.u32(1..30)),
-        });
+        actions.push(Action::Protect { interrupt: Some(rng.u32(1..30)) });
     }
     actions.push(Action::Protect { interrupt: None });
     actions
@@ -313,11 +288,7 @@ mod tests {
     fn printed_events_replay_unchanged() {
         for seed in 0..20 {
             let events = generate(seed, 20);
-            assert_eq!(
-                parse(&format(&events)).expect("valid"),
-                events,
-                "seed {seed}"
-            );
+            assert_eq!(parse(&format(&events)).expect("valid"), events, "seed {seed}");
         }
     }
 
@@ -337,10 +308,7 @@ mod tests {
             ("- {at: 1, do: drain, node: 1, secs: 5}", "secs"),
             ("- {at: 1, do: explode}", "explode"),
             ("- {at: 1, do: rollout, workload: job}", "Deployment"),
-            (
-                "- {at: 1, do: protect}\n- {at: 2, do: upgrade}",
-                "first event",
-            ),
+            ("- {at: 1, do: protect}\n- {at: 2, do: upgrade}", "first event"),
         ] {
             let error = parse(text).expect_err(text).to_string();
             assert!(error.contains(expected), "{text}: {error}");

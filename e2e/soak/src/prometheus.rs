@@ -36,32 +36,18 @@ pub(crate) fn watch(world: &World) -> Result<()> {
     // Inside the machine, Prometheus ends with the cluster even if this program is killed.
     let mut command = world.control_machine()?.enter();
     command.arg(&world.options.prometheus);
-    command
-        .arg("--config.file")
-        .arg(directory.join("prometheus.yml"));
-    command
-        .arg("--storage.tsdb.path")
-        .arg(directory.join("data"));
-    command.arg(format!(
-        "--web.listen-address={}",
-        SocketAddr::from(ADDRESS)
-    ));
+    command.arg("--config.file").arg(directory.join("prometheus.yml"));
+    command.arg("--storage.tsdb.path").arg(directory.join("data"));
+    command.arg(format!("--web.listen-address={}", SocketAddr::from(ADDRESS)));
     let mut prometheus = Daemon::start(&mut command, &world.output.join("prometheus.log"))?;
 
     testbed::namespace::enter(&netns::name_for(&world.cluster.paths, CONTROL_MACHINE))?;
     let mut written = Value::Null;
     while world.tick(Duration::from_secs(2)) {
-        ensure!(
-            !prometheus.has_exited(),
-            "Prometheus exited: {}",
-            prometheus.log_tail()
-        );
+        ensure!(!prometheus.has_exited(), "Prometheus exited: {}", prometheus.log_tail());
         let targets = Value::from_iter(runtime::lock(&world.pods).iter().filter_map(target));
         if targets != written {
-            files::write_atomic(
-                &directory.join("targets.json"),
-                targets.to_string().as_bytes(),
-            )?;
+            files::write_atomic(&directory.join("targets.json"), targets.to_string().as_bytes())?;
             written = targets;
         }
         if let Ok(alerts) = firing_alerts() {
@@ -74,16 +60,14 @@ pub(crate) fn watch(world: &World) -> Result<()> {
 
 /// Returns the scrape target that the chart's monitors would create for a pod.
 pub(crate) fn target(pod: &Pod) -> Option<Value> {
-    let (job, port) = match (
-        label(pod, "getvpn.dev/role"),
-        label(pod, "app.kubernetes.io/component"),
-    ) {
-        _ if matches!(phase(pod), "Succeeded" | "Failed") => return None,
-        ("member", _) => ("getvpn-members", METRICS_PORT),
-        ("key-server", _) => ("getvpn-key-servers", 9445),
-        (_, "operator") => ("getvpn-operator", 8080),
-        _ => return None,
-    };
+    let (job, port) =
+        match (label(pod, "getvpn.dev/role"), label(pod, "app.kubernetes.io/component")) {
+            _ if matches!(phase(pod), "Succeeded" | "Failed") => return None,
+            ("member", _) => ("getvpn-members", METRICS_PORT),
+            ("key-server", _) => ("getvpn-key-servers", 9445),
+            (_, "operator") => ("getvpn-operator", 8080),
+            _ => return None,
+        };
     let address = *addresses(pod).first()?;
     let mut labels = json!({ "job": job, "namespace": pod.namespace(), "pod": pod.name_any() });
     if job == "getvpn-key-servers" {
@@ -97,25 +81,17 @@ fn firing_alerts() -> Result<Vec<State>> {
     let response: Value = serde_json::from_str(&response)?;
     let alerts = response["data"]["alerts"].as_array().into_iter().flatten();
     let firing = alerts.filter(|alert| alert["state"] == "firing");
-    Ok(firing
-        .filter_map(|alert| parse_alert(&alert["labels"]))
-        .collect())
+    Ok(firing.filter_map(|alert| parse_alert(&alert["labels"])).collect())
 }
 
 /// Returns `None` unless the alert reports an outage.
 fn parse_alert(labels: &Value) -> Option<State> {
-    let name = labels["alertname"]
-        .as_str()
-        .filter(|name| windows::reports_outages(name))?;
+    let name = labels["alertname"].as_str().filter(|name| windows::reports_outages(name))?;
     let pod = labels["pod"].as_str().unwrap_or_default();
-    let subject = match labels["namespace"]
-        .as_str()
-        .and_then(Tier::from_protected_namespace)
-    {
+    let subject = match labels["namespace"].as_str().and_then(Tier::from_protected_namespace) {
         Some(tier) => {
-            let workload = Workload::ALL
-                .into_iter()
-                .find(|workload| pod.starts_with(&workload.name()));
+            let workload =
+                Workload::ALL.into_iter().find(|workload| pod.starts_with(&workload.name()));
             workload.map_or(Subject::Namespace(tier), Subject::Pod)
         }
         None if name == "GetVpnNodeAgentMissing" => Subject::Agents,

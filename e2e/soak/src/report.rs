@@ -21,22 +21,10 @@ pub(crate) fn timeline(
     };
     for twin in Twin::BOTH {
         for it in verdict::group_failures(history.failures(twin)) {
-            add(
-                it.span,
-                format!(
-                    "{} {}: {} failed ({})",
-                    twin.name(),
-                    it.key,
-                    it.count,
-                    it.first
-                ),
-            );
+            add(it.span, format!("{} {}: {} failed ({})", twin.name(), it.key, it.count, it.first));
         }
     }
-    let packets = history
-        .plaintext
-        .iter()
-        .map(|it| ((), Span::at(it.time), &*it.packet));
+    let packets = history.plaintext.iter().map(|it| ((), Span::at(it.time), &*it.packet));
     for it in verdict::group(packets) {
         add(it.span, format!("{} readable packets", it.count));
     }
@@ -45,11 +33,7 @@ pub(crate) fn timeline(
             add(*span, format!("{state:?}"));
         }
     }
-    lines.extend(
-        violations
-            .iter()
-            .map(|it| (it.span.start, describe(world, it))),
-    );
+    lines.extend(violations.iter().map(|it| (it.span.start, describe(world, it))));
     lines.sort_by(|a, b| a.0.total_cmp(&b.0));
     for (time, line) in &mut lines {
         *line = format!("{}  {line}\n", world.clock(*time));
@@ -58,11 +42,7 @@ pub(crate) fn timeline(
 }
 
 pub(crate) fn describe(world: &World, violation: &Violation) -> String {
-    let Violation {
-        check,
-        span,
-        description,
-    } = violation;
+    let Violation { check, span, description } = violation;
     format!("FAILED {check:?}: {description}{}", until(world, *span))
 }
 
@@ -93,24 +73,15 @@ pub(crate) fn summary(history: &History) -> String {
         plain.difference(&protected).count(),
         protected.difference(&plain).count(),
     ));
-    lines.extend(
-        extra
-            .into_iter()
-            .map(|(cause, seconds)| format!("{seconds:>7} s  {cause}")),
-    );
+    lines.extend(extra.into_iter().map(|(cause, seconds)| format!("{seconds:>7} s  {cause}")));
     let allowances = Allowances::new(history);
     // Count the plain requests, whose rate does not drop while protected ones time out.
     let outside = requests(Twin::Plain).filter(|it| !allowances.cover(it));
     let share = 100 * outside.count() / requests(Twin::Plain).count().max(1);
     lines.push(format!("{share} % of the traffic was outside all windows"));
     let plain: u64 = history.plain_packets.values().sum();
-    lines.push(format!(
-        "the captures read {plain} marked packets of the plain copy"
-    ));
+    lines.push(format!("the captures read {plain} marked packets of the plain copy"));
     let kinds = BTreeSet::from_iter(history.attempts.iter().map(|it| it.0));
-    lines.push(format!(
-        "{} denied connections were tried: {kinds:?}",
-        history.attempts.len()
-    ));
+    lines.push(format!("{} denied connections were tried: {kinds:?}", history.attempts.len()));
     lines.join("\n")
 }

@@ -29,14 +29,7 @@ pub(crate) struct Client {
 
 impl Client {
     pub(crate) fn new(kind: Kind, server: SocketAddr, payload: String) -> Self {
-        Self {
-            kind,
-            server,
-            payload,
-            session: None,
-            sockets: Default::default(),
-            sequence: 0,
-        }
+        Self { kind, server, payload, session: None, sockets: Default::default(), sequence: 0 }
     }
 
     pub(crate) fn request(&mut self) -> Result<()> {
@@ -44,20 +37,14 @@ impl Client {
         match self.kind {
             Kind::Http | Kind::Job => {
                 let payload = format!("{payload:-<HTTP_PAYLOAD_BYTES$}");
-                let body = http(
-                    server,
-                    &format!("GET / HTTP/1.0\r\nX-Marker: {payload}\r\n\r\n"),
-                )?;
+                let body = http(server, &format!("GET / HTTP/1.0\r\nX-Marker: {payload}\r\n\r\n"))?;
                 ensure!(body == payload, "the response differs from the request");
             }
             Kind::Etcd => {
                 let value = BASE64_STANDARD.encode(payload);
                 let body = format!(r#"{{"key":"a2V5","value":"{value}"}}"#);
                 let headers = format!("X-Marker: {payload}\r\nContent-Length: {}", body.len());
-                http(
-                    server,
-                    &format!("POST /v3/kv/put HTTP/1.0\r\n{headers}\r\n\r\n{body}"),
-                )?;
+                http(server, &format!("POST /v3/kv/put HTTP/1.0\r\n{headers}\r\n\r\n{body}"))?;
             }
             Kind::Sql => {
                 let update =
@@ -125,11 +112,7 @@ pub(crate) fn http(server: SocketAddr, request: &str) -> Result<String> {
 /// Opens a PostgreSQL session, with version 3.0 of the protocol.
 fn log_in(server: SocketAddr) -> Result<TcpStream> {
     let stream = connect(server)?;
-    exchange(
-        &stream,
-        b"",
-        b"\0\x03\0\0user\0nonroot\0database\0postgres\0\0",
-    )?;
+    exchange(&stream, b"", b"\0\x03\0\0user\0nonroot\0database\0postgres\0\0")?;
     Ok(stream)
 }
 
@@ -140,9 +123,7 @@ fn query(session: &TcpStream, sql: &str) -> Result<usize> {
 /// Sends a PostgreSQL message, and counts the rows until the server is ready for the next.
 fn exchange(mut session: &TcpStream, kind: &[u8], body: &[u8]) -> Result<usize> {
     let length = u32::try_from(body.len() + 4)?.to_be_bytes();
-    session
-        .write_all(&[kind, &length, body].concat())
-        .context("send")?;
+    session.write_all(&[kind, &length, body].concat()).context("send")?;
     let mut rows = 0;
     loop {
         let mut header = [0; 5];

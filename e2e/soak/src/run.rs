@@ -143,18 +143,11 @@ fn announce_failures(world: &World) {
     let mut announced = Vec::new();
     while world.tick(Duration::from_secs(5)) {
         let violations = verdict::violations(&world.history());
-        for violation in violations
-            .iter()
-            .filter(|it| it.span.start < world.now() - SETTLED)
-        {
+        for violation in violations.iter().filter(|it| it.span.start < world.now() - SETTLED) {
             let key = (violation.check, violation.span.start);
             if !announced.contains(&key) {
                 announced.push(key);
-                println!(
-                    "{}  {}",
-                    world.clock(key.1),
-                    report::describe(world, violation)
-                );
+                println!("{}  {}", world.clock(key.1), report::describe(world, violation));
             }
         }
         if !announced.is_empty() {
@@ -189,11 +182,7 @@ fn conclude(world: &World) -> Result<bool> {
     }
     println!("\n{}", report::summary(&history));
     for violation in &violations {
-        println!(
-            "{}  {}",
-            world.clock(violation.span.start),
-            report::describe(world, violation)
-        );
+        println!("{}  {}", world.clock(violation.span.start), report::describe(world, violation));
     }
     println!(
         "{} failures in {:.0} minutes; the timeline and the logs are in {}",

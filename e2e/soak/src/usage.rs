@@ -57,9 +57,8 @@ impl Usage {
                 .any(|pod| label(pod, "app") == "job" && !processes_of(pod, "pause").is_empty()),
             "a pod of the CronJob runs"
         );
-        for pod in pods
-            .iter()
-            .filter(|pod| pod.metadata.namespace.as_deref() == Some(OPERATOR_NAMESPACE))
+        for pod in
+            pods.iter().filter(|pod| pod.metadata.namespace.as_deref() == Some(OPERATOR_NAMESPACE))
         {
             for process in pod_processes(&pod.uid().unwrap_or_default(), None) {
                 let arguments = command_line(process);
@@ -91,11 +90,7 @@ impl Usage {
         let memory = status
             .lines()
             .find_map(|line| line.strip_prefix("RssAnon:")?.trim().strip_suffix(" kB"));
-        self.raise(
-            program,
-            Resource::MemoryKib,
-            memory.context("no RssAnon")?.parse()?,
-        );
+        self.raise(program, Resource::MemoryKib, memory.context("no RssAnon")?.parse()?);
         let descriptors = fs::read_dir(format!("/proc/{}/fd", process.pid))?.count();
         self.raise(program, Resource::Descriptors, descriptors);
         Ok(())
@@ -108,24 +103,15 @@ impl Usage {
         let objects = ruleset["nftables"].as_array().context("no ruleset")?;
         let (mut current, mut overdue) = (0, 0);
         let is_old = age(member)? > FORMER_MEMBER_SECONDS;
-        for set in objects
-            .iter()
-            .filter_map(|it| it.get("set").or(it.get("map")))
-        {
+        for set in objects.iter().filter_map(|it| it.get("set").or(it.get("map"))) {
             let elements = set["elem"].as_array().into_iter().flatten();
-            if set["name"]
-                .as_str()
-                .is_some_and(|it| it.starts_with("former_"))
-            {
+            if set["name"].as_str().is_some_and(|it| it.starts_with("former_")) {
                 let (now, history) = (world.now(), world.history());
-                overdue += elements
-                    .filter(|it| is_old && is_overdue(it, &history.addresses, now))
-                    .count();
+                overdue +=
+                    elements.filter(|it| is_old && is_overdue(it, &history.addresses, now)).count();
             } else {
                 // The kernel removes elements that expire.
-                current += elements
-                    .filter(|it| it["elem"]["expires"].is_null())
-                    .count();
+                current += elements.filter(|it| it["elem"]["expires"].is_null()).count();
             }
         }
         self.raise("pod", Resource::SetElements, current);
@@ -162,11 +148,8 @@ impl Usage {
 /// The address of a sandbox that failed to start is in no Pod's status, so its age is unknown.
 fn is_overdue(element: &Value, last_seen: &BTreeMap<IpAddr, f64>, now: f64) -> bool {
     let address = element.as_str().and_then(|it| it.parse().ok());
-    address.is_none_or(|it| {
-        last_seen
-            .get(&it)
-            .is_some_and(|time| now - time >= FORMER_MEMBER_SECONDS)
-    })
+    address
+        .is_none_or(|it| last_seen.get(&it).is_some_and(|time| now - time >= FORMER_MEMBER_SECONDS))
 }
 
 /// Returns the seconds since a process started.

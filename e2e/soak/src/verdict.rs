@@ -59,10 +59,8 @@ pub(crate) fn violations(history: &History) -> Vec<Violation> {
 fn plaintext(history: &History) -> Vec<Violation> {
     let leaks = history.plaintext.iter().filter(|packet| {
         // The limits page states that these send plaintext to pods that go away.
-        let old_sidecar = packet
-            .source
-            .iter()
-            .flat_map(|it| history.spans(&State::OldSidecar(*it)));
+        let old_sidecar =
+            packet.source.iter().flat_map(|it| history.spans(&State::OldSidecar(*it)));
         let is_known = { old_sidecar }.any(|it| it.contains(Span::at(packet.time)));
         let mut tiers = packet.kind.tiers().iter();
         !is_known && tiers.all(|tier| is_encrypted(history, *tier, Span::at(packet.time)))
@@ -112,10 +110,7 @@ fn denied(history: &History) -> Vec<Violation> {
     let violations = breaches.into_iter().map(|breach| Violation {
         check: Check::Denied,
         span: breach.span,
-        description: format!(
-            "{} connections were not denied {:?}",
-            breach.count, breach.key
-        ),
+        description: format!("{} connections were not denied {:?}", breach.count, breach.key),
     });
     violations.collect()
 }
@@ -129,16 +124,14 @@ fn outages(history: &History) -> Vec<Violation> {
     );
     let allowances = Allowances::new(history);
     let unexpected = own.iter().copied().filter(|it| !allowances.cover(it));
-    let unexpected = group_failures(unexpected)
-        .into_iter()
-        .map(|outage| Violation {
-            check: Check::Outage,
-            span: outage.span,
-            description: format!(
-                "{} requests of {} failed: {}",
-                outage.count, outage.key, outage.first
-            ),
-        });
+    let unexpected = group_failures(unexpected).into_iter().map(|outage| Violation {
+        check: Check::Outage,
+        span: outage.span,
+        description: format!(
+            "{} requests of {} failed: {}",
+            outage.count, outage.key, outage.first
+        ),
+    });
     let lasting = group_failures(own.iter().copied()).into_iter();
     let lasting =
         lasting.filter(|it| it.key != Flow::JOB && it.span.end - it.span.start >= LASTING);
@@ -158,14 +151,11 @@ fn outages(history: &History) -> Vec<Violation> {
 
 /// Returns whether one of the `plain` outages explains a failure of the protected `flow`.
 fn is_beside_twin(plain: &[Series<Flow>], flow: Flow, span: Span) -> bool {
-    plain
-        .iter()
-        .filter(|outage| flow.is_comparable_to(outage.key))
-        .any(|outage| {
-            let length = outage.span.end - outage.span.start + WATCH_DELAY;
-            let lag = length.min(Window::PodReplaced.seconds()) + flow.kind.recovery();
-            outage.span.widen(length.min(LEAD), lag).overlaps(span)
-        })
+    plain.iter().filter(|outage| flow.is_comparable_to(outage.key)).any(|outage| {
+        let length = outage.span.end - outage.span.start + WATCH_DELAY;
+        let lag = length.min(Window::PodReplaced.seconds()) + flow.kind.recovery();
+        outage.span.widen(length.min(LEAD), lag).overlaps(span)
+    })
 }
 
 /// Returns, by cause, the seconds in which a protected flow failed and its twin did not. They are
@@ -192,9 +182,7 @@ pub(crate) fn count_extra_outage(history: &History) -> BTreeMap<String, usize> {
 }
 
 pub(crate) fn list_failed_seconds(history: &History, twin: Twin) -> BTreeSet<(Flow, u32)> {
-    let failures = history
-        .failures(twin)
-        .filter(|request| request.flow != Flow::JOB);
+    let failures = history.failures(twin).filter(|request| request.flow != Flow::JOB);
     let seconds = |request: &Request| {
         let flow = request.flow;
         (request.span.start as u32..=request.span.end as u32).map(move |second| (flow, second))
@@ -209,11 +197,8 @@ fn missing_report(
     outage: Span,
 ) -> Option<&'static str> {
     let causes = allowances.find_causes(flow, outage);
-    let was_down = |dependency| {
-        downtimes(history, dependency)
-            .iter()
-            .any(|down| down.overlaps(outage))
-    };
+    let was_down =
+        |dependency| downtimes(history, dependency).iter().any(|down| down.overlaps(outage));
     let is_about_flow = |subject: &Subject| match *subject {
         Subject::Pod(workload) => flow.passes(workload),
         Subject::Namespace(tier) => flow.kind.tiers().contains(&tier),
@@ -226,10 +211,8 @@ fn missing_report(
         }
         Subject::KeyServers => causes.contains(&Cause::WaitsFor(Dependency::KeyServers)),
     };
-    let states = history
-        .states
-        .iter()
-        .filter(|(_, spans)| spans.iter().any(|span| span.overlaps(outage)));
+    let states =
+        history.states.iter().filter(|(_, spans)| spans.iter().any(|span| span.overlaps(outage)));
     let during = Vec::from_iter(states.map(|(state, _)| state));
     let has_alert = during
         .iter()
@@ -262,12 +245,7 @@ pub(crate) fn group<'a, K: Ord + Copy>(
                 last.span.end = last.span.end.max(span.end);
                 last.count += 1;
             }
-            _ => all.push(Series {
-                key,
-                span,
-                count: 1,
-                first: detail.to_owned(),
-            }),
+            _ => all.push(Series { key, span, count: 1, first: detail.to_owned() }),
         }
     }
     by_key.into_values().flatten().collect()

@@ -29,14 +29,8 @@ impl Window {
             Self::Failover => "| the operator, a key server or the API server fails over",
         };
         let line = PAGE.lines().find(|line| line.starts_with(row));
-        let seconds = line.and_then(|line| {
-            line.split('|')
-                .nth(2)?
-                .trim()
-                .strip_suffix(" s")?
-                .parse()
-                .ok()
-        });
+        let seconds =
+            line.and_then(|line| line.split('|').nth(2)?.trim().strip_suffix(" s")?.parse().ok());
         seconds.unwrap_or_else(|| panic!("the manual states no window in a row `{row}`"))
     }
 }

@@ -142,16 +142,12 @@ impl World {
     }
 
     pub(crate) fn fail(&self, error: &anyhow::Error) {
-        self.history()
-            .errors
-            .push((self.now(), format!("{error:#}")));
+        self.history().errors.push((self.now(), format!("{error:#}")));
     }
 
     pub(crate) fn begin(&self, fault: Fault) -> Ongoing<'_> {
         let mut history = self.history();
-        history
-            .faults
-            .push((fault, Span::new(self.now(), f64::INFINITY)));
+        history.faults.push((fault, Span::new(self.now(), f64::INFINITY)));
         Ongoing(self, history.faults.len() - 1)
     }
 
@@ -171,25 +167,17 @@ impl World {
     /// Runs kubectl once. `arguments` are separated by spaces.
     pub(crate) fn try_kubectl(&self, arguments: &str) -> Result<String> {
         let mut command = kubectl::kubectl(&self.cluster.paths)?;
-        command
-            .arg("--request-timeout=15s")
-            .args(arguments.split(' '));
+        command.arg("--request-timeout=15s").args(arguments.split(' '));
         Ok(processes::run(&mut command)?)
     }
 
     /// Runs kubectl until it succeeds, because another event may have stopped the API server.
     pub(crate) fn kubectl(&self, arguments: &str) -> Result<String> {
-        wait_for("kubectl to succeed", || {
-            self.try_kubectl(arguments).map(Some)
-        })
+        wait_for("kubectl to succeed", || self.try_kubectl(arguments).map(Some))
     }
 
     pub(crate) fn find_pods(&self, matches: impl Fn(&Pod) -> bool) -> Vec<Pod> {
-        lock(&self.pods)
-            .iter()
-            .filter(|pod| matches(pod))
-            .cloned()
-            .collect()
+        lock(&self.pods).iter().filter(|pod| matches(pod)).cloned().collect()
     }
 
     pub(crate) fn pods_with_label(&self, key: &str, value: &str) -> Vec<Pod> {
@@ -223,12 +211,7 @@ impl World {
 
 /// Polls until `poll` returns a value. The timeout exceeds the kubelet's longest restart delay.
 pub(crate) fn wait_for<T>(description: &str, poll: impl FnMut() -> Result<Option<T>>) -> Result<T> {
-    e2e::wait::wait_for(
-        description,
-        Duration::from_secs(420),
-        Duration::from_secs(1),
-        poll,
-    )
+    e2e::wait::wait_for(description, Duration::from_secs(420), Duration::from_secs(1), poll)
 }
 
 pub(crate) fn label<'a>(pod: &'a Pod, key: &str) -> &'a str {
@@ -237,8 +220,7 @@ pub(crate) fn label<'a>(pod: &'a Pod, key: &str) -> &'a str {
 
 pub(crate) fn node_name(pod: &Pod) -> &str {
     let spec = pod.spec.as_ref();
-    spec.and_then(|spec| spec.node_name.as_deref())
-        .unwrap_or_default()
+    spec.and_then(|spec| spec.node_name.as_deref()).unwrap_or_default()
 }
 
 pub(crate) fn addresses(pod: &Pod) -> Vec<IpAddr> {
@@ -248,9 +230,7 @@ pub(crate) fn addresses(pod: &Pod) -> Vec<IpAddr> {
 
 pub(crate) fn phase(pod: &Pod) -> &str {
     let status = pod.status.as_ref();
-    status
-        .and_then(|status| status.phase.as_deref())
-        .unwrap_or_default()
+    status.and_then(|status| status.phase.as_deref()).unwrap_or_default()
 }
 
 /// Returns whether Services use the pod.
@@ -273,11 +253,7 @@ pub(crate) fn is_member(process: ProcessRecord) -> bool {
 }
 
 fn network_of(process: ProcessRecord) -> Option<u64> {
-    Some(
-        fs::metadata(format!("/proc/{}/ns/net", process.pid))
-            .ok()?
-            .ino(),
-    )
+    Some(fs::metadata(format!("/proc/{}/ns/net", process.pid)).ok()?.ino())
 }
 
 /// Returns a command that runs in the network namespace of `process`.

@@ -28,10 +28,7 @@ fn run() -> Result<bool> {
     for example in &report.after.examples {
         println!("unencrypted: {example}");
     }
-    print!(
-        "\n{}",
-        quickstart.write_report(&plugin, &plugin.with_file_name("report.html"))?
-    );
+    print!("\n{}", quickstart.write_report(&plugin, &plugin.with_file_name("report.html"))?);
     println!(
         "\nThe application is still running. To explore it:\n\n  eval \"$(cargo xtask cluster env)\"\n  kubectl getvpn edges -A\n  kubectl getvpn status -n shop\n  kubectl getvpn connectivity-test -n shop\n  kubectl -n front logs deployment/web -f\n\n`cargo xtask cluster down` removes the cluster."
     );

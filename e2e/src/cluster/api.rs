@@ -51,10 +51,8 @@ pub(super) struct ApiClient {
 
 impl ApiClient {
     pub(super) fn new(paths: &ClusterPaths) -> Result<Self> {
-        let runtime = tokio::runtime::Builder::new_multi_thread()
-            .worker_threads(1)
-            .enable_all()
-            .build()?;
+        let runtime =
+            tokio::runtime::Builder::new_multi_thread().worker_threads(1).enable_all().build()?;
         let kubeconfig = Kubeconfig::read_from(paths.kubeconfig())?;
         let client = runtime.block_on(async {
             let options = KubeConfigOptions::default();
@@ -92,14 +90,9 @@ impl ApiClient {
     /// Applies an object with server-side apply, rejecting unknown fields.
     pub(super) fn apply(&self, namespace: &str, object: &Value) -> Result<()> {
         let api = self.api(Some(namespace), kind_of(object))?;
-        let name = object["metadata"]["name"]
-            .as_str()
-            .context("object has no metadata.name")?;
-        let params = PatchParams::apply("getvpn-tests")
-            .force()
-            .validation_strict();
-        self.runtime
-            .block_on(api.patch(name, &params, &Patch::Apply(object)))?;
+        let name = object["metadata"]["name"].as_str().context("object has no metadata.name")?;
+        let params = PatchParams::apply("getvpn-tests").force().validation_strict();
+        self.runtime.block_on(api.patch(name, &params, &Patch::Apply(object)))?;
         Ok(())
     }
 
@@ -123,9 +116,7 @@ impl ApiClient {
         let params = AttachParams::default().container(container);
         self.runtime.block_on(async {
             let mut process = pods.exec(pod, command.iter().copied(), &params).await?;
-            let status = process
-                .take_status()
-                .context("exec session has no status channel")?;
+            let status = process.take_status().context("exec session has no status channel")?;
             let (output, errors, status) =
                 tokio::join!(read(process.stdout()), read(process.stderr()), status);
             let status = status.context("the connection closed before the command exited")?;

@@ -62,10 +62,7 @@ impl<'a> Namespace<'a> {
         if CLUSTER_CONFIG.like.is_hardened() {
             cluster.apply(name, QUOTA_YAML)?;
         }
-        Ok(Self {
-            cluster,
-            name: name.to_owned(),
-        })
+        Ok(Self { cluster, name: name.to_owned() })
     }
 
     pub fn apply(&self, yaml: &str) -> Result<()> {
@@ -92,10 +89,8 @@ impl<'a> Namespace<'a> {
         Cluster::wait_for(&format!("group {group} to be Ready"), timeout, || {
             let object = self.json(&["getvpngroup", group])?;
             let conditions = object["status"]["conditions"].as_array();
-            let ready = conditions
-                .into_iter()
-                .flatten()
-                .find(|condition| condition["type"] == "Ready");
+            let ready =
+                conditions.into_iter().flatten().find(|condition| condition["type"] == "Ready");
             match ready {
                 Some(ready) if ready["status"] == "True" => Ok(Some(object["status"].clone())),
                 Some(ready) => anyhow::bail!("{}: {}", ready["reason"], ready["message"]),
@@ -126,25 +121,13 @@ impl<'a> Namespace<'a> {
     /// own status.
     pub fn registrations(&self, pod: &str) -> Result<u64> {
         let state = self.member_state(pod)?;
-        let groups = state["groups"]
-            .as_array()
-            .context("member status has no groups")?;
-        Ok(groups
-            .iter()
-            .filter_map(|group| group["registrations"].as_u64())
-            .sum())
+        let groups = state["groups"].as_array().context("member status has no groups")?;
+        Ok(groups.iter().filter_map(|group| group["registrations"].as_u64()).sum())
     }
 
     pub fn member_state(&self, pod: &str) -> Result<Value> {
         let socket = "/run/getvpn/state/control.sock";
-        let status = [
-            "/gm-sidecar",
-            "status",
-            "--socket",
-            socket,
-            "--output",
-            "json",
-        ];
+        let status = ["/gm-sidecar", "status", "--socket", socket, "--output", "json"];
         let text = self.cluster.exec(&self.name, pod, "getvpn", &status)?;
         Ok(serde_json::from_str(&text)?)
     }
@@ -157,12 +140,7 @@ impl<'a> Namespace<'a> {
         for pod in pods.iter().flat_map(|text| text.lines()) {
             self.print_kubectl_output(&["logs", "--all-containers", "--prefix", "--tail=15", pod]);
         }
-        let logs = [
-            "-n",
-            super::OPERATOR_NAMESPACE,
-            "logs",
-            "deploy/getvpn-operator",
-        ];
+        let logs = ["-n", super::OPERATOR_NAMESPACE, "logs", "deploy/getvpn-operator"];
         if let Ok(text) = self.cluster.kubectl(&logs) {
             eprintln!("--- the operator\n{}", last_lines(&text, DIAGNOSTIC_LINES));
         }
@@ -170,11 +148,7 @@ impl<'a> Namespace<'a> {
 
     fn print_kubectl_output(&self, arguments: &[&str]) {
         if let Ok(text) = self.kubectl(arguments) {
-            eprintln!(
-                "--- {}\n{}",
-                arguments.join(" "),
-                last_lines(&text, DIAGNOSTIC_LINES)
-            );
+            eprintln!("--- {}\n{}", arguments.join(" "), last_lines(&text, DIAGNOSTIC_LINES));
         }
     }
 }
@@ -186,9 +160,7 @@ impl Drop for Namespace<'_> {
         if std::thread::panicking() {
             self.print_diagnostics();
         }
-        let _ = self
-            .cluster
-            .kubectl(&["delete", "namespace", &self.name, "--wait=false"]);
+        let _ = self.cluster.kubectl(&["delete", "namespace", &self.name, "--wait=false"]);
     }
 }
 
@@ -196,13 +168,7 @@ impl Drop for Namespace<'_> {
 /// the components that perform this cleanup.
 pub fn delete_test_namespaces(cluster: &Cluster) -> Result<()> {
     let selector = format!("app.kubernetes.io/managed-by={MANAGED_BY}");
-    let delete = [
-        "delete",
-        "namespace",
-        "--selector",
-        &selector,
-        "--timeout=300s",
-    ];
+    let delete = ["delete", "namespace", "--selector", &selector, "--timeout=300s"];
     cluster.kubectl(&delete).map(drop)
 }
 
@@ -210,18 +176,10 @@ pub fn delete_test_namespaces(cluster: &Cluster) -> Result<()> {
 pub fn delete_default_group(cluster: &Cluster) -> Result<()> {
     for objects in [
         ["getvpngroup,securityassociation", "cluster"],
-        [
-            "statefulsets,persistentvolumeclaims,secrets",
-            "--selector=getvpn.dev/group=cluster",
-        ],
+        ["statefulsets,persistentvolumeclaims,secrets", "--selector=getvpn.dev/group=cluster"],
     ] {
-        let delete = [
-            "-n",
-            super::OPERATOR_NAMESPACE,
-            "delete",
-            "--ignore-not-found",
-            "--timeout=300s",
-        ];
+        let delete =
+            ["-n", super::OPERATOR_NAMESPACE, "delete", "--ignore-not-found", "--timeout=300s"];
         cluster.kubectl(&[&delete[..], &objects].concat())?;
     }
     Ok(())

@@ -62,14 +62,10 @@ impl<'a> Quickstart<'a> {
     /// cluster cannot pull images.
     pub fn prepare(
         cluster: &'a Cluster,
-        Example {
-            directory,
-            workloads,
-        }: Example,
+        Example { directory, workloads }: Example,
     ) -> Result<Self> {
-        let example = Path::new(env!("CARGO_MANIFEST_DIR"))
-            .join("../examples/kubernetes")
-            .join(directory);
+        let example =
+            Path::new(env!("CARGO_MANIFEST_DIR")).join("../examples/kubernetes").join(directory);
         let directory = tempfile::tempdir()?;
         let base = directory.path().join("base");
         std::fs::create_dir(&base)?;
@@ -79,18 +75,12 @@ impl<'a> Quickstart<'a> {
             let file = file?;
             std::fs::copy(file.path(), base.join(file.file_name()))?;
         }
-        let (image, tag) = TOOLS_IMAGE
-            .split_once(':')
-            .context("the image has no tag")?;
+        let (image, tag) = TOOLS_IMAGE.split_once(':').context("the image has no tag")?;
         let text = format!(
             "resources: [base]\nsortOptions: {{ order: fifo }}\nimages:\n- {{ name: busybox, newName: {image}, newTag: {tag} }}\n"
         );
         std::fs::write(directory.path().join("kustomization.yaml"), text)?;
-        Ok(Self {
-            cluster,
-            workloads,
-            overlay: directory,
-        })
+        Ok(Self { cluster, workloads, overlay: directory })
     }
 
     /// Applies the example, and encrypts its namespaces with the plugin at `plugin`.
@@ -105,20 +95,18 @@ impl<'a> Quickstart<'a> {
         arguments.push("--hold-seconds=5");
         progress.begin_step(&format!("kubectl getvpn {}", arguments.join(" ")));
         let (started, kubeconfig) = (Instant::now(), self.cluster.paths.kubeconfig());
-        processes::run(
-            Command::new(plugin)
-                .env("KUBECONFIG", kubeconfig)
-                .args(arguments),
-        )?;
+        processes::run(Command::new(plugin).env("KUBECONFIG", kubeconfig).args(arguments))?;
         progress.finish_step(&format!("{:.1} s", started.elapsed().as_secs_f64()));
 
         progress.begin_step("capture its traffic again");
         let after = self.capture()?;
         Cluster::wait_for("the group's status", TIMEOUT, || {
-            let status =
-                &self
-                    .cluster
-                    .json(&["-n", OPERATOR_NAMESPACE, "getvpngroup", "cluster"])?["status"];
+            let status = &self.cluster.json(&[
+                "-n",
+                OPERATOR_NAMESPACE,
+                "getvpngroup",
+                "cluster",
+            ])?["status"];
             let summaries = ["keyServers", "members"].map(|it| &status[it]["summary"]);
             ensure!(summaries == ["3/3", "4/4"], "{summaries:?}");
             Ok(Some(()))
@@ -140,10 +128,7 @@ impl<'a> Quickstart<'a> {
             Cluster::wait_for("the members' counts", TIMEOUT, || {
                 let edges: serde_json::Value =
                     serde_json::from_str(&run(&["edges", "-ojson", "-n", namespace])?)?;
-                ensure!(
-                    edges["passed"] == true && edges["bytes"]["encrypted"] != 0,
-                    "{edges}"
-                );
+                ensure!(edges["passed"] == true && edges["bytes"]["encrypted"] != 0, "{edges}");
                 Ok(Some(()))
             })?;
         }
@@ -158,8 +143,7 @@ impl<'a> Quickstart<'a> {
         let overlay = self.overlay.path().display().to_string();
         self.cluster.kubectl(&["apply", "-k", &overlay])?;
         for [namespace, kind, name] in self.workloads {
-            self.cluster
-                .wait_for_rollout(namespace, &format!("{kind}/{name}"), TIMEOUT)?;
+            self.cluster.wait_for_rollout(namespace, &format!("{kind}/{name}"), TIMEOUT)?;
         }
         Ok(())
     }
@@ -200,13 +184,7 @@ impl<'a> Quickstart<'a> {
     pub fn delete(&self) -> Result<()> {
         let overlay = self.overlay.path().display().to_string();
         self.cluster
-            .kubectl(&[
-                "delete",
-                "-k",
-                &overlay,
-                "--ignore-not-found",
-                "--timeout=400s",
-            ])
+            .kubectl(&["delete", "-k", &overlay, "--ignore-not-found", "--timeout=400s"])
             .map(drop)
     }
 }

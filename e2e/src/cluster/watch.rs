@@ -68,10 +68,7 @@ impl ClusterCapture {
                 Ok(())
             })?);
         }
-        Ok(Self {
-            captures,
-            classifier,
-        })
+        Ok(Self { captures, classifier })
     }
 
     /// Adds member addresses. From now on, all traffic between known members is expected to be
@@ -100,10 +97,7 @@ impl ClusterCapture {
     pub fn finish(self) -> Result<PacketCounts> {
         for capture in self.captures {
             let ((), dropped) = capture.finish()?;
-            ensure!(
-                dropped == 0,
-                "the capture buffer overflowed and dropped {dropped} packets"
-            );
+            ensure!(dropped == 0, "the capture buffer overflowed and dropped {dropped} packets");
         }
         Ok(lock(&self.classifier).counts.clone())
     }
@@ -133,22 +127,16 @@ impl PacketClassifier {
         let (source, destination) = (packet.source, packet.destination);
         let ports = self.ports(frame, &packet);
         if canary {
-            *self
-                .counts
-                .canary_by_hosts
-                .entry((source, destination))
-                .or_default() += 1;
+            *self.counts.canary_by_hosts.entry((source, destination)).or_default() += 1;
         }
         let udp_ports = ports.filter(|_| packet.protocol == protocol::UDP);
         let has_udp_port = |port| udp_ports.is_some_and(|(from, to)| from == port || to == port);
         let esp = packet.protocol == protocol::ESP || has_udp_port(NAT_T_PORT);
         let between_members = self.members.contains(&source) && self.members.contains(&destination);
         let uses_protected_port =
-            ports
-                .zip(self.protected_port)
-                .is_some_and(|((from, to), port)| {
-                    to == port || (from == port && !self.ignored_sources.contains(&destination))
-                });
+            ports.zip(self.protected_port).is_some_and(|((from, to), port)| {
+                to == port || (from == port && !self.ignored_sources.contains(&destination))
+            });
         if !between_members && !uses_protected_port {
             return;
         }

@@ -25,9 +25,7 @@ pub fn encrypt_everything() -> String {
 /// # Panics
 /// Panics if `text` contains only one object.
 pub fn with_members(text: &str, members: &[(&str, u32, &str)]) -> String {
-    let (rest, _) = text
-        .rsplit_once("---\n")
-        .expect("the GroupMember is the last object");
+    let (rest, _) = text.rsplit_once("---\n").expect("the GroupMember is the last object");
     let mut text = rest.to_owned();
     for (name, count, extra_spec) in members {
         text.push_str(&format!(

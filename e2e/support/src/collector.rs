@@ -39,9 +39,7 @@ impl Collector {
     pub fn with_listener(listener: TcpListener) -> Self {
         let (sender, requests) = mpsc::channel();
         let address = format!("http://{}", listener.local_addr().expect("bound"));
-        listener
-            .set_nonblocking(true)
-            .expect("non-blocking mode is set");
+        listener.set_nonblocking(true).expect("non-blocking mode is set");
         let handler = move |body: Bytes| async move { drop(sender.send(body)) };
         std::thread::spawn(move || {
             let executor = tokio::runtime::Builder::new_current_thread()
@@ -71,16 +69,12 @@ impl Collector {
             if let Some(span) = self.spans.iter().find(is_match) {
                 return span.clone();
             }
-            let bytes = self
-                .requests
-                .recv_timeout(EXPORT_TIMEOUT)
-                .expect("a request");
+            let bytes = self.requests.recv_timeout(EXPORT_TIMEOUT).expect("a request");
             self.raw_requests.push(bytes.clone());
             let request = ExportTraceServiceRequest::decode(bytes).expect("a valid OTLP request");
             for service_spans in request.resource_spans {
                 let resource = service_spans.resource.expect("the request has a resource");
-                self.services
-                    .insert(attribute_value(&resource.attributes, "service.name"));
+                self.services.insert(attribute_value(&resource.attributes, "service.name"));
                 let scopes = service_spans.scope_spans.into_iter();
                 self.spans.extend(scopes.flat_map(|scope| scope.spans));
             }

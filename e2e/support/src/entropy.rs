@@ -19,11 +19,7 @@ pub struct SeededEntropy {
 
 impl SeededEntropy {
     pub fn new(seed: u64) -> Self {
-        Self {
-            seed,
-            counter: 0,
-            first_secret: None,
-        }
+        Self { seed, counter: 0, first_secret: None }
     }
 
     /// Returns a number in `0..bound`.

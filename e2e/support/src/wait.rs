@@ -10,10 +10,7 @@ const POLL_INTERVAL: Duration = Duration::from_millis(10);
 pub fn wait_until(description: &str, mut condition: impl FnMut() -> bool) {
     let deadline = Instant::now() + TIMEOUT;
     while !condition() {
-        assert!(
-            Instant::now() < deadline,
-            "timed out waiting for {description}"
-        );
+        assert!(Instant::now() < deadline, "timed out waiting for {description}");
         std::thread::sleep(POLL_INTERVAL);
     }
 }
@@ -22,8 +19,6 @@ pub fn wait_until(description: &str, mut condition: impl FnMut() -> bool) {
 /// chains twice and without their rules if a transaction commits meanwhile.
 pub fn read_until_stable<T: PartialEq>(mut read: impl FnMut() -> T) -> T {
     let mut last = read();
-    wait_until("two equal readings", || {
-        std::mem::replace(&mut last, read()) == last
-    });
+    wait_until("two equal readings", || std::mem::replace(&mut last, read()) == last);
     last
 }

@@ -29,16 +29,8 @@ fn health_cases() -> Vec<(&'static str, Value, Health)> {
     let ready = condition("Ready", "True");
     vec![
         ("no status", json!({}), Health::Progressing),
-        (
-            "an empty status",
-            json!({ "status": {} }),
-            Health::Progressing,
-        ),
-        (
-            "never seen",
-            json!({ "status": { "observedGeneration": -1 } }),
-            Health::Progressing,
-        ),
+        ("an empty status", json!({ "status": {} }), Health::Progressing),
+        ("never seen", json!({ "status": { "observedGeneration": -1 } }), Health::Progressing),
         (
             "ready",
             json!({ "status": { "observedGeneration": 3, "conditions": [ready] } }),
@@ -165,12 +157,7 @@ fn run_argo_script(script: &str, object: &Value) -> (String, String) {
         .stdout(Stdio::piped())
         .spawn()
         .expect("lua5.4 starts; `xtask/setup --tests` installs it");
-    child
-        .stdin
-        .take()
-        .expect("an input")
-        .write_all(program.as_bytes())
-        .expect("written");
+    child.stdin.take().expect("an input").write_all(program.as_bytes()).expect("written");
     let output = child.wait_with_output().expect("ended");
     assert!(output.status.success(), "the script fails");
     let stdout = String::from_utf8(output.stdout).expect("text");
@@ -212,9 +199,7 @@ fn evaluates_to_true(expression: &str, object: &Value) -> bool {
     for (name, value) in object.as_object().expect("an object") {
         context.add_variable(name.as_str(), value).expect("a value");
     }
-    program
-        .execute(&context)
-        .is_ok_and(|value| value == true.into())
+    program.execute(&context).is_ok_and(|value| value == true.into())
 }
 
 #[test]
@@ -245,11 +230,8 @@ fn flux_expressions_report_expected_health_for_every_kind() {
                 Health::Progressing
             };
             // Flux has no suspended state, so it reports a paused object as progressing.
-            let expected = if expected == Health::Suspended {
-                Health::Progressing
-            } else {
-                expected
-            };
+            let expected =
+                if expected == Health::Suspended { Health::Progressing } else { expected };
             assert_eq!(actual, expected, "{name}");
         }
     }
@@ -269,20 +251,15 @@ fn flux_applies_groups_before_protected_applications() {
     let group = &excluding_kind("Deployment")["metadata"]["name"];
     for kind in crds::Kind::ALL {
         let applications = excluding_kind(&kind.to_string());
-        assert_eq!(
-            applications["spec"]["dependsOn"][0]["name"], *group,
-            "{kind}"
-        );
+        assert_eq!(applications["spec"]["dependsOn"][0]["name"], *group, "{kind}");
     }
 }
 
 /// Self-healing would undo a Pod Security label that someone raises by hand.
 #[test]
 fn both_examples_install_node_agents_in_a_namespace_that_admits_them() {
-    let (argo, flux) = (
-        read_documents("argocd/application.yaml"),
-        read_documents("flux/operator/operator.yaml"),
-    );
+    let (argo, flux) =
+        (read_documents("argocd/application.yaml"), read_documents("flux/operator/operator.yaml"));
     for (values, namespace) in [
         (
             &argo[0]["spec"]["source"]["helm"]["valuesObject"],
@@ -291,25 +268,16 @@ fn both_examples_install_node_agents_in_a_namespace_that_admits_them() {
         (&flux[1]["spec"]["values"], &flux[0]["metadata"]),
     ] {
         assert_eq!(values["nodeAgent"]["enabled"], true);
-        assert_eq!(
-            namespace["labels"]["pod-security.kubernetes.io/enforce"],
-            "privileged"
-        );
+        assert_eq!(namespace["labels"]["pod-security.kubernetes.io/enforce"], "privileged");
     }
 }
 
 #[test]
 fn flux_retries_within_seconds_and_keeps_the_namespace_that_helm_uninstalls_from() {
     let documents = read_documents("flux/cluster.yaml");
-    for kustomization in documents
-        .iter()
-        .filter(|document| document["kind"] == "Kustomization")
-    {
+    for kustomization in documents.iter().filter(|document| document["kind"] == "Kustomization") {
         assert_eq!(kustomization["spec"]["retryInterval"], "10s");
     }
     let namespace = &read_documents("flux/operator/operator.yaml")[0]["metadata"];
-    assert_eq!(
-        namespace["annotations"]["kustomize.toolkit.fluxcd.io/prune"],
-        "disabled"
-    );
+    assert_eq!(namespace["annotations"]["kustomize.toolkit.fluxcd.io/prune"], "disabled");
 }

@@ -12,11 +12,7 @@ use crate::render::{Helm, OPTIONAL_FEATURES, parse_documents, repo_root};
 fn rendering_is_deterministic() {
     let helm = Helm::find();
     for chart in ["getvpn", "getvpn-crds"] {
-        let values = if chart == "getvpn" {
-            OPTIONAL_FEATURES
-        } else {
-            &[]
-        };
+        let values = if chart == "getvpn" { OPTIONAL_FEATURES } else { &[] };
         assert_eq!(helm.render(chart, values), helm.render(chart, values));
     }
 }
@@ -37,10 +33,7 @@ fn both_charts_pass_helm_lint() {
 fn only_tests_and_guards_use_hooks_or_lookups_and_nothing_is_random() {
     let mut templates = Vec::new();
     for chart in ["getvpn", "getvpn-crds"] {
-        collect_files(
-            &repo_root().join("charts").join(chart).join("templates"),
-            &mut templates,
-        );
+        collect_files(&repo_root().join("charts").join(chart).join("templates"), &mut templates);
     }
     assert!(templates.len() > 15);
     for (path, text) in templates {
@@ -69,10 +62,7 @@ fn only_tests_and_guards_use_hooks_or_lookups_and_nothing_is_random() {
             assert!(!used || is_allowed, "{path}: {forbidden}");
         }
         let may_be_hook = is_guard || path.contains("/templates/tests/");
-        assert!(
-            may_be_hook || !text.contains("helm.sh/hook"),
-            "{path}: a hook"
-        );
+        assert!(may_be_hook || !text.contains("helm.sh/hook"), "{path}: a hook");
     }
 }
 
@@ -97,10 +87,7 @@ fn assert_no_empty_values(value: &Value, path: &str) {
         Value::Null => panic!("{path} is null"),
         Value::Object(entries) => {
             let default = path.ends_with(".default");
-            assert!(
-                !entries.is_empty() || may_be_empty || default,
-                "{path} is an empty map"
-            );
+            assert!(!entries.is_empty() || may_be_empty || default, "{path} is an empty map");
             for (key, entry) in entries {
                 assert_no_empty_values(entry, &format!("{path}.{key}"));
             }
@@ -136,10 +123,7 @@ fn both_charts_contain_generated_crds_and_keep_them_on_uninstall() {
             assert_eq!(crd["spec"], expected_crd["spec"], "{chart}");
             let annotations = &crd["metadata"]["annotations"];
             assert_eq!(annotations["helm.sh/resource-policy"], "keep");
-            assert_eq!(
-                annotations["argocd.argoproj.io/sync-options"],
-                "Prune=false"
-            );
+            assert_eq!(annotations["argocd.argoproj.io/sync-options"], "Prune=false");
         }
         let mut keep_disabled = helm.objects(chart, &[keep_disabled]);
         keep_disabled.retain(|object| object["kind"] == "CustomResourceDefinition");
@@ -148,11 +132,7 @@ fn both_charts_contain_generated_crds_and_keep_them_on_uninstall() {
         }
     }
     let without_crds = helm.objects("getvpn", &["crds.enabled=false"]);
-    assert!(
-        without_crds
-            .iter()
-            .all(|object| object["kind"] != "CustomResourceDefinition")
-    );
+    assert!(without_crds.iter().all(|object| object["kind"] != "CustomResourceDefinition"));
 }
 
 fn collect_files(directory: &Path, found: &mut Vec<(String, String)>) {

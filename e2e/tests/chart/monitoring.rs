@@ -40,11 +40,7 @@ fn referenced_series(expression: &str) -> BTreeSet<String> {
 
 /// Returns the names of all series that the key server, the member and the operator export.
 fn exported_series() -> BTreeSet<String> {
-    let all = [
-        exposition::key_server(),
-        exposition::member(),
-        exposition::operator(),
-    ];
+    let all = [exposition::key_server(), exposition::member(), exposition::operator()];
     all.into_iter()
         .flat_map(|metrics| metrics.expect("metrics"))
         .flat_map(|(_, metric)| metric.series)
@@ -57,9 +53,7 @@ fn alerts_query_only_exported_series() {
     let alerts = alerts();
     let mut queried = BTreeSet::new();
     for rule in rules(&alerts) {
-        queried.extend(referenced_series(
-            rule["expr"].as_str().expect("an expression"),
-        ));
+        queried.extend(referenced_series(rule["expr"].as_str().expect("an expression")));
     }
     let unknown: Vec<&String> = queried.difference(&exported).collect();
     assert!(unknown.is_empty(), "{unknown:?}");
@@ -85,11 +79,7 @@ fn dashboard_queries_only_exported_series_and_panels_do_not_overlap() {
                 assert!(cells.insert((x, y)), "{} overlaps", panel["title"]);
             }
         }
-        for target in panel["targets"]
-            .as_array()
-            .map(Vec::as_slice)
-            .unwrap_or_default()
-        {
+        for target in panel["targets"].as_array().map(Vec::as_slice).unwrap_or_default() {
             let expression = target["expr"].as_str().expect("an expression");
             let found = referenced_series(expression);
             assert!(!found.is_empty(), "{expression}");
@@ -109,17 +99,12 @@ fn every_alert_has_severity_description_and_runbook() {
     for rule in rules(&alerts) {
         let name = rule["alert"].as_str().expect("a name");
         let severity = rule["labels"]["severity"].as_str().expect("a severity");
-        assert!(
-            ["info", "warning", "critical"].contains(&severity),
-            "{name}"
-        );
+        assert!(["info", "warning", "critical"].contains(&severity), "{name}");
         for field in ["summary", "description"] {
             assert!(rule["annotations"][field].is_string(), "{name}: {field}");
         }
         let url = rule["annotations"]["runbook_url"].as_str().expect("a page");
-        let page = url
-            .strip_prefix("RUNBOOKS/")
-            .expect("the URL starts with RUNBOOKS/");
+        let page = url.strip_prefix("RUNBOOKS/").expect("the URL starts with RUNBOOKS/");
         let text = fs::read_to_string(repo_root().join("docs/how-to/runbooks").join(page))
             .unwrap_or_else(|error| panic!("{name}: {page}: {error}"));
         assert!(text.contains(name), "{page} does not name {name}");
@@ -145,10 +130,7 @@ fn prometheus_rule_matches_alerts_file_with_runbook_urls() {
     let helm = Helm::find();
     for (base, expected) in [
         ("", "docs/how-to/runbooks"),
-        (
-            "https://docs.example.com/runbooks/",
-            "https://docs.example.com/runbooks",
-        ),
+        ("https://docs.example.com/runbooks/", "https://docs.example.com/runbooks"),
     ] {
         let value = format!("metrics.prometheusRule.runbookBaseURL={base}");
         let mut values = OPTIONAL_FEATURES.to_vec();
@@ -166,25 +148,13 @@ fn prometheus_rule_matches_alerts_file_with_runbook_urls() {
 fn monitors_and_config_maps_have_discovery_labels() {
     let helm = Helm::find();
     let mut values = OPTIONAL_FEATURES.to_vec();
-    values.extend([
-        "metrics.podMonitor.labels.release=mine",
-        "watchNamespaces={blue}",
-    ]);
+    values.extend(["metrics.podMonitor.labels.release=mine", "watchNamespaces={blue}"]);
     let objects = helm.objects("getvpn", &values);
-    for (name, role) in [
-        ("getvpn-key-servers", "key-server"),
-        ("getvpn-members", "member"),
-    ] {
+    for (name, role) in [("getvpn-key-servers", "key-server"), ("getvpn-members", "member")] {
         let monitor = find_object(&objects, "PodMonitor", name);
         assert_eq!(monitor["metadata"]["labels"]["release"], "mine");
-        assert_eq!(
-            monitor["spec"]["selector"]["matchLabels"]["getvpn.dev/role"],
-            role
-        );
-        assert_eq!(
-            monitor["spec"]["namespaceSelector"]["matchNames"][0],
-            "blue"
-        );
+        assert_eq!(monitor["spec"]["selector"]["matchLabels"]["getvpn.dev/role"], role);
+        assert_eq!(monitor["spec"]["namespaceSelector"]["matchNames"][0], "blue");
         let job = &monitor["spec"]["podMetricsEndpoints"][0]["relabelings"][0];
         assert_eq!(job["replacement"], name);
     }
@@ -200,16 +170,10 @@ fn monitors_and_config_maps_have_discovery_labels() {
 
 #[test]
 fn kube_state_metrics_config_reads_existing_crd_fields() {
-    let text = fs::read_to_string(
-        repo_root()
-            .join(MONITORING_DIR)
-            .join("kube-state-metrics.yaml"),
-    );
+    let text = fs::read_to_string(repo_root().join(MONITORING_DIR).join("kube-state-metrics.yaml"));
     let states: Value = serde_saphyr::from_str(&text.expect("a file")).expect("YAML");
     for resource in states["spec"]["resources"].as_array().expect("resources") {
-        let kind = resource["groupVersionKind"]["kind"]
-            .as_str()
-            .expect("a kind");
+        let kind = resource["groupVersionKind"]["kind"].as_str().expect("a kind");
         let schema = crds::Kind::ALL
             .into_iter()
             .find(|known| known.to_string() == kind)
@@ -220,11 +184,7 @@ fn kube_state_metrics_config_reads_existing_crd_fields() {
             for metric_type in ["gauge", "info"] {
                 let each = &metric["each"][metric_type];
                 let mut parent_schema = schema;
-                for step in each["path"]
-                    .as_array()
-                    .map(Vec::as_slice)
-                    .unwrap_or_default()
-                {
+                for step in each["path"].as_array().map(Vec::as_slice).unwrap_or_default() {
                     parent_schema = field_schema(parent_schema, step);
                 }
                 for path in each["labelsFromPath"].as_object().into_iter().flatten() {
@@ -240,11 +200,7 @@ fn kube_state_metrics_config_reads_existing_crd_fields() {
 /// item schema.
 fn field_schema<'a>(schema: &'a Value, step: &Value) -> &'a Value {
     let step = step.as_str().expect("a name");
-    let schema = if schema["items"].is_object() {
-        &schema["items"]
-    } else {
-        schema
-    };
+    let schema = if schema["items"].is_object() { &schema["items"] } else { schema };
     let found = &schema["properties"][step];
     assert!(found.is_object(), "the schema has no field `{step}`");
     found
@@ -261,9 +217,7 @@ fn promtool_accepts_classic_format_of_every_binary() {
             .spawn()
             .expect("promtool starts");
         let mut input = promtool.stdin.take().expect("piped");
-        input
-            .write_all(text.as_bytes())
-            .expect("promtool reads its input");
+        input.write_all(text.as_bytes()).expect("promtool reads its input");
         drop(input);
         let output = promtool.wait_with_output().expect("promtool exits");
         let stderr = String::from_utf8_lossy(&output.stderr);

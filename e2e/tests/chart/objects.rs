@@ -45,10 +45,7 @@ fn operator_parses_arguments_rendered_from_values() {
         ],
     );
     let args = parse_operator_args(&objects);
-    assert_eq!(
-        args.key_server_image,
-        "registry.example.com/getvpn/keyserver:1.2.3"
-    );
+    assert_eq!(args.key_server_image, "registry.example.com/getvpn/keyserver:1.2.3");
     assert_eq!(
         args.sidecar_image,
         "registry.example.com/getvpn/gm-sidecar@sha256:1111111111111111111111111111111111111111111111111111111111111111"
@@ -76,22 +73,11 @@ fn chart_defaults_match_operator_defaults() {
     let helm = Helm::find();
     let objects = helm.objects("getvpn", &[]);
     let args = parse_operator_args(&objects);
-    assert_eq!(
-        args.image_pull_policy, "Never",
-        "the images are preloaded on the nodes"
-    );
+    assert_eq!(args.image_pull_policy, "Never", "the images are preloaded on the nodes");
     let raw_args = &pod_template(&objects)["spec"]["containers"][0]["args"];
-    for (index, flag) in ["--key-server-image=", "--sidecar-image="]
-        .iter()
-        .enumerate()
-    {
-        let found = raw_args[index]
-            .as_str()
-            .is_some_and(|it| it.starts_with(flag));
-        assert!(
-            found,
-            "overlays replace {flag} at index {index}: {raw_args}"
-        );
+    for (index, flag) in ["--key-server-image=", "--sidecar-image="].iter().enumerate() {
+        let found = raw_args[index].as_str().is_some_and(|it| it.starts_with(flag));
+        assert!(found, "overlays replace {flag} at index {index}: {raw_args}");
     }
     let defaults = Arguments::parse_from(["operator"]);
     // The chart uses the release tag, while tests run development builds with a `-dev` tag.
@@ -110,9 +96,7 @@ fn trace_env_vars_follow_the_vars_they_reference() {
     let names = |objects: &[Value]| -> Vec<String> {
         let environment = &pod_template(objects)["spec"]["containers"][0]["env"];
         let variables = environment.as_array().expect("variables").iter();
-        variables
-            .map(|it| it["name"].as_str().expect("a name").to_owned())
-            .collect()
+        variables.map(|it| it["name"].as_str().expect("a name").to_owned()).collect()
     };
     let base_vars = ["GETVPN_NAMESPACE", "GETVPN_POD_NAME"];
     assert_eq!(names(&helm.objects("getvpn", &[])), base_vars);
@@ -122,20 +106,12 @@ fn trace_env_vars_follow_the_vars_they_reference() {
     let environment = &pod_template(&traced)["spec"]["containers"][0]["env"];
     assert_eq!(environment[2]["value"], "http://collector:4318");
 
-    let values = [
-        "traces.endpoint=https://collector:4318",
-        "traces.authoritiesConfigMap=trusted",
-    ];
+    let values = ["traces.endpoint=https://collector:4318", "traces.authoritiesConfigMap=trusted"];
     let secure = helm.objects("getvpn", &values);
-    assert_eq!(
-        names(&secure).last().map(String::as_str),
-        Some("SSL_CERT_FILE")
-    );
+    assert_eq!(names(&secure).last().map(String::as_str), Some("SSL_CERT_FILE"));
     let spec = &pod_template(&secure)["spec"];
     let mount = &spec["containers"][0]["volumeMounts"][0];
-    let file = spec["containers"][0]["env"]
-        .as_array()
-        .and_then(|it| it.last());
+    let file = spec["containers"][0]["env"].as_array().and_then(|it| it.last());
     let file = file.and_then(|it| it["value"].as_str()).expect("a path");
     let directory = mount["mountPath"].as_str().expect("a path");
     assert_eq!(file, format!("{directory}/ca.crt"));
@@ -152,19 +128,13 @@ fn two_replicas_are_spread_and_meet_restricted_pod_security() {
     let objects = helm.objects("getvpn", &[]);
     let deployment = find_object(&objects, "Deployment", "getvpn-operator");
     assert_eq!(deployment["spec"]["replicas"], 2);
-    assert_eq!(
-        deployment["spec"]["strategy"]["rollingUpdate"]["maxUnavailable"],
-        0
-    );
+    assert_eq!(deployment["spec"]["strategy"]["rollingUpdate"]["maxUnavailable"], 0);
     let spec = &pod_template(&objects)["spec"];
     // A terminating pod keeps serving until it no longer receives requests.
     let lifecycle = &spec["containers"][0]["lifecycle"];
     assert_eq!(lifecycle["preStop"]["sleep"]["seconds"], 5);
     assert_eq!(spec["securityContext"]["runAsNonRoot"], true);
-    assert_eq!(
-        spec["securityContext"]["seccompProfile"]["type"],
-        "RuntimeDefault"
-    );
+    assert_eq!(spec["securityContext"]["seccompProfile"]["type"], "RuntimeDefault");
     let context = &spec["containers"][0]["securityContext"];
     assert_eq!(context["allowPrivilegeEscalation"], false);
     assert_eq!(context["readOnlyRootFilesystem"], true);
@@ -205,11 +175,9 @@ fn probes_and_services_name_ports_that_the_container_has() {
         let ports = container["ports"].as_array().expect("ports");
         ports.iter().any(|port| port["name"] == *name)
     };
-    for (probe, path) in [
-        ("startupProbe", "/livez"),
-        ("livenessProbe", "/livez"),
-        ("readinessProbe", "/readyz"),
-    ] {
+    for (probe, path) in
+        [("startupProbe", "/livez"), ("livenessProbe", "/livez"), ("readinessProbe", "/readyz")]
+    {
         assert_eq!(container[probe]["httpGet"]["path"], path);
         assert!(has_port(&container[probe]["httpGet"]["port"]), "{probe}");
     }
@@ -266,9 +234,8 @@ fn user_labels_annotations_and_extra_objects_are_added() {
             "extraObjects[0].metadata.name=more",
         ],
     );
-    let (extra, chart_objects): (Vec<&Value>, Vec<&Value>) = objects
-        .iter()
-        .partition(|object| object["metadata"]["name"] == "more");
+    let (extra, chart_objects): (Vec<&Value>, Vec<&Value>) =
+        objects.iter().partition(|object| object["metadata"]["name"] == "more");
     assert_eq!(extra.len(), 1);
     for object in chart_objects {
         let name = format!("{} {}", object["kind"], object["metadata"]["name"]);
@@ -293,14 +260,8 @@ fn platform_selects_directories_and_user_ids() {
             &find_object(&objects, "DaemonSet", "getvpn-node-agent")["spec"]["template"]["spec"];
         assert_eq!(agent["volumes"][4]["hostPath"]["path"], binaries);
         let operator = &pod_template(&objects)["spec"];
-        assert_eq!(
-            operator["securityContext"]["runAsUser"].is_null(),
-            assigns_ids
-        );
-        assert_eq!(
-            parse_operator_args(&objects).platform_assigns_ids,
-            assigns_ids
-        );
+        assert_eq!(operator["securityContext"]["runAsUser"].is_null(), assigns_ids);
+        assert_eq!(parse_operator_args(&objects).platform_assigns_ids, assigns_ids);
         for pod in [agent, operator] {
             assert_eq!(pod["nodeSelector"]["kubernetes.io/os"], "linux");
         }
@@ -310,10 +271,7 @@ fn platform_selects_directories_and_user_ids() {
             agent["priorityClassName"]
         );
         for webhook in filter_by_kind(&objects, "MutatingWebhookConfiguration") {
-            assert_eq!(
-                webhook["metadata"]["annotations"]["admissions.enforcer/disabled"],
-                "true"
-            );
+            assert_eq!(webhook["metadata"]["annotations"]["admissions.enforcer/disabled"], "true");
         }
     }
 }
@@ -326,10 +284,7 @@ fn operator_and_key_servers_share_a_priority_class_with_a_quota_if_it_needs_one(
         [("", "system-cluster-critical", true), ("own", "own", false)]
     {
         let objects = helm.objects("getvpn", &[&format!("operator.priorityClassName={value}")]);
-        assert_eq!(
-            pod_template(&objects)["spec"]["priorityClassName"],
-            expected
-        );
+        assert_eq!(pod_template(&objects)["spec"]["priorityClassName"], expected);
         let class = parse_operator_args(&objects).key_server_priority_class;
         assert_eq!(class.as_deref(), Some(expected));
         let has_quota = filter_by_kind(&objects, "ResourceQuota").iter().any(|it| {
@@ -357,11 +312,7 @@ fn gitops_tools_prune_nothing_that_node_agents_need() {
     let without = Helm::find().objects("getvpn", &[]);
     let mut added = Helm::find().objects("getvpn", &["nodeAgent.enabled=true"]);
     let identity = |object: &Value| json!([object["kind"], object["metadata"]["name"]]);
-    added.retain(|object| {
-        without
-            .iter()
-            .all(|other| identity(other) != identity(object))
-    });
+    added.retain(|object| without.iter().all(|other| identity(other) != identity(object)));
     find_object(&added, "DaemonSet", "getvpn-node-agent");
     for object in added {
         let annotations = &object["metadata"]["annotations"];
@@ -384,10 +335,7 @@ fn hooks_run_the_operators_checks() {
     let test = parse_pod_args(find_object(&objects, "Pod", "getvpn-test"));
     assert_eq!(test.command, Some(Command::Check));
     let guard = find_object(&objects, "Pod", "getvpn-no-member-pods");
-    assert_eq!(
-        guard["metadata"]["annotations"]["helm.sh/hook"],
-        "pre-delete"
-    );
+    assert_eq!(guard["metadata"]["annotations"]["helm.sh/hook"], "pre-delete");
     let guard = parse_pod_args(guard);
     assert_eq!(guard.command, Some(Command::CheckUninstall));
     assert_eq!(guard.watch_namespaces, ["blue", "green"]);

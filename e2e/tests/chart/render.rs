@@ -45,11 +45,7 @@ impl Helm {
     /// Renders a chart to YAML, passing each of `values` with `--set`.
     pub(crate) fn render(&self, chart: &str, values: &[&str]) -> String {
         let output = self.template(chart, values);
-        assert!(
-            output.status.success(),
-            "{}",
-            String::from_utf8_lossy(&output.stderr)
-        );
+        assert!(output.status.success(), "{}", String::from_utf8_lossy(&output.stderr));
         String::from_utf8(output.stdout).expect("text")
     }
 
@@ -61,10 +57,7 @@ impl Helm {
     /// Asserts that rendering fails with `values`, and returns Helm's stderr.
     pub(crate) fn render_error(&self, chart: &str, values: &[&str]) -> String {
         let output = self.template(chart, values);
-        assert!(
-            !output.status.success(),
-            "Helm unexpectedly accepted {values:?}"
-        );
+        assert!(!output.status.success(), "Helm unexpectedly accepted {values:?}");
         String::from_utf8_lossy(&output.stderr).into_owned()
     }
 
@@ -82,10 +75,7 @@ impl Helm {
 /// Parses a multi-document YAML string, skipping empty documents.
 pub(crate) fn parse_documents(text: &str) -> Vec<Value> {
     let documents: Vec<Value> = serde_saphyr::from_multiple(text).expect("valid YAML");
-    documents
-        .into_iter()
-        .filter(|document| !document.is_null())
-        .collect()
+    documents.into_iter().filter(|document| !document.is_null()).collect()
 }
 
 pub(crate) fn find_object<'a>(objects: &'a [Value], kind: &str, name: &str) -> &'a Value {
@@ -98,8 +88,5 @@ pub(crate) fn find_object<'a>(objects: &'a [Value], kind: &str, name: &str) -> &
 }
 
 pub(crate) fn filter_by_kind<'a>(objects: &'a [Value], kind: &str) -> Vec<&'a Value> {
-    objects
-        .iter()
-        .filter(|object| object["kind"] == kind)
-        .collect()
+    objects.iter().filter(|object| object["kind"] == kind).collect()
 }

@@ -31,12 +31,7 @@ fn cluster_wide_operator_has_one_cluster_role_and_one_role() {
     let cluster_role = find_object(&objects, "ClusterRole", "getvpn-operator");
     assert_eq!(
         rules(cluster_role),
-        expected_rules(&[
-            Scope::Cluster,
-            Scope::AllNamespaces,
-            Scope::Watched,
-            Scope::Groups
-        ])
+        expected_rules(&[Scope::Cluster, Scope::AllNamespaces, Scope::Watched, Scope::Groups])
     );
     let roles = filter_by_kind(&objects, "Role");
     assert_eq!(roles.len(), 1);
@@ -79,20 +74,14 @@ fn namespaced_operator_reads_only_groups_in_other_namespaces() {
         assert_eq!(rules(role), expected_rules(&[scope]), "{namespace}");
     }
     namespaces.sort();
-    assert_eq!(
-        namespaces,
-        ["blue", "blue", "getvpn-system", "green", "green"]
-    );
+    assert_eq!(namespaces, ["blue", "blue", "getvpn-system", "green", "green"]);
 }
 
 #[test]
 #[ignore = "needs helm"]
 fn operator_roles_are_bound_only_to_its_service_account() {
     let helm = Helm::find();
-    let objects = helm.objects(
-        "getvpn",
-        &["watchNamespaces={blue}", "serviceAccount.name=other"],
-    );
+    let objects = helm.objects("getvpn", &["watchNamespaces={blue}", "serviceAccount.name=other"]);
     let account = find_object(&objects, "ServiceAccount", "other");
     assert_eq!(account["automountServiceAccountToken"], false);
     let bindings: Vec<&Value> = ["RoleBinding", "ClusterRoleBinding"]
@@ -114,10 +103,7 @@ fn operator_roles_are_bound_only_to_its_service_account() {
         assert!(exists, "{binding}");
     }
     let deployment = find_object(&objects, "Deployment", "getvpn-operator");
-    assert_eq!(
-        deployment["spec"]["template"]["spec"]["serviceAccountName"],
-        "other"
-    );
+    assert_eq!(deployment["spec"]["template"]["spec"]["serviceAccountName"], "other");
 }
 
 #[test]
@@ -126,11 +112,7 @@ fn user_roles_exclude_status_and_secrets() {
     let helm = Helm::find();
     let objects = helm.objects("getvpn", &[]);
     for (name, verbs, aggregates) in [
-        (
-            "getvpn-view",
-            &["get", "list", "watch"][..],
-            &["view", "edit", "admin"][..],
-        ),
+        ("getvpn-view", &["get", "list", "watch"][..], &["view", "edit", "admin"][..]),
         (
             "getvpn-edit",
             &["create", "delete", "deletecollection", "patch", "update"],
@@ -142,12 +124,8 @@ fn user_roles_exclude_status_and_secrets() {
             assert_eq!(rule["apiGroups"], json!(["getvpn.dev"]));
             let resources = rule["resources"].to_string();
             assert!(!resources.contains("status") && !resources.contains('*'));
-            let allowed: Vec<&str> = rule["verbs"]
-                .as_array()
-                .expect("verbs")
-                .iter()
-                .filter_map(Value::as_str)
-                .collect();
+            let allowed: Vec<&str> =
+                rule["verbs"].as_array().expect("verbs").iter().filter_map(Value::as_str).collect();
             assert_eq!(allowed, verbs);
         }
         for target in ["view", "edit", "admin"] {

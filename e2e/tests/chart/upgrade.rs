@@ -14,12 +14,8 @@ fn reused_values_of_every_release_render_like_current_defaults() {
     let helm = Helm::find();
     let directory = tempfile::tempdir().expect("a directory");
     let mut copy = Command::new("cp");
-    processes::run(
-        copy.arg("-r")
-            .arg(repo_root().join("charts/getvpn"))
-            .arg(directory.path()),
-    )
-    .expect("copied");
+    processes::run(copy.arg("-r").arg(repo_root().join("charts/getvpn")).arg(directory.path()))
+        .expect("copied");
     let chart = directory.path().join("getvpn");
     let with_agents = [OPTIONAL_FEATURES, &["nodeAgent.enabled=true"]].concat();
     for release in releases().expect("releases") {

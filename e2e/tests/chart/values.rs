@@ -16,48 +16,24 @@ fn invalid_value_is_rejected_with_its_path() {
         ("operator.replcas=3", "at '/operator'"),
         ("operator.replicas=two", "at '/operator/replicas'"),
         ("operator.replicas=99", "at '/operator/replicas'"),
-        (
-            "operator.image.digest=latest",
-            "at '/operator/image/digest'",
-        ),
-        (
-            "operator.image.pullPolicy=Sometimes",
-            "at '/operator/image/pullPolicy'",
-        ),
+        ("operator.image.digest=latest", "at '/operator/image/digest'"),
+        ("operator.image.pullPolicy=Sometimes", "at '/operator/image/pullPolicy'"),
         ("operator.logFormat=xml", "at '/operator/logFormat'"),
-        (
-            "operator.maxConcurrentReconciles=0",
-            "at '/operator/maxConcurrentReconciles'",
-        ),
-        (
-            "operator.leaseDurationSeconds=1",
-            "at '/operator/leaseDurationSeconds'",
-        ),
+        ("operator.maxConcurrentReconciles=0", "at '/operator/maxConcurrentReconciles'"),
+        ("operator.leaseDurationSeconds=1", "at '/operator/leaseDurationSeconds'"),
         (
             "operator.podDisruptionBudget.maxUnavailable=most",
             "at '/operator/podDisruptionBudget/maxUnavailable'",
         ),
-        (
-            "operator.resources.request.cpu=1",
-            "at '/operator/resources'",
-        ),
+        ("operator.resources.request.cpu=1", "at '/operator/resources'"),
         ("injection.mode=Magic", "at '/injection/mode'"),
         ("injection.tunDevice=none", "at '/injection/tunDevice'"),
-        (
-            "injection.failurePolicy=Retry",
-            "at '/injection/failurePolicy'",
-        ),
-        (
-            "injection.timeoutSeconds=60",
-            "at '/injection/timeoutSeconds'",
-        ),
+        ("injection.failurePolicy=Retry", "at '/injection/failurePolicy'"),
+        ("injection.timeoutSeconds=60", "at '/injection/timeoutSeconds'"),
         ("ports.webhook=443", "at '/ports/webhook'"),
         ("watchNamespaces={UPPER}", "at '/watchNamespaces/0'"),
         ("watchNamespaces={a,a}", "at '/watchNamespaces'"),
-        (
-            "metrics.podMonitor.interval=often",
-            "at '/metrics/podMonitor/interval'",
-        ),
+        ("metrics.podMonitor.interval=often", "at '/metrics/podMonitor/interval'"),
         (
             "metrics.prometheusRule.runbookBaseURL=here",
             "at '/metrics/prometheusRule/runbookBaseURL'",
@@ -79,19 +55,11 @@ fn image_source_is_required_on_install_but_not_on_upgrade() {
     let helm = Helm::find();
     let no_preloaded_images = "global.imagesOnNodes=false";
     let stderr = helm.render_error("getvpn", &[no_preloaded_images]);
-    assert!(
-        stderr.contains("global.imageRegistry: name the registry"),
-        "{stderr}"
-    );
+    assert!(stderr.contains("global.imageRegistry: name the registry"), "{stderr}");
     // A custom repository for one image is not enough, because the other images still have no
     // source.
-    let stderr = helm.render_error(
-        "getvpn",
-        &[
-            no_preloaded_images,
-            "operator.image.repository=own/operator",
-        ],
-    );
+    let stderr = helm
+        .render_error("getvpn", &[no_preloaded_images, "operator.image.repository=own/operator"]);
     assert!(stderr.contains("global.imageRegistry"), "{stderr}");
     for values in [
         &["global.imageRegistry=registry.example.com"][..],
@@ -118,48 +86,23 @@ fn a_published_chart_names_its_registry_unless_the_user_names_a_source() {
     let (helm, copy) = (Helm::find(), tempfile::tempdir().expect("a directory"));
     let chart = copy.path().join("getvpn");
     let mut cp = std::process::Command::new("cp");
-    processes::run(
-        cp.arg("-R")
-            .arg(crate::render::repo_root().join("charts/getvpn"))
-            .arg(&chart),
-    )
-    .expect("copied");
+    processes::run(cp.arg("-R").arg(crate::render::repo_root().join("charts/getvpn")).arg(&chart))
+        .expect("copied");
     let file = chart.join("Chart.yaml");
     let text = std::fs::read_to_string(&file).expect("a chart");
-    std::fs::write(
-        &file,
-        text + "  getvpn.dev/image-registry: published.example/a\n",
-    )
-    .expect("written");
+    std::fs::write(&file, text + "  getvpn.dev/image-registry: published.example/a\n")
+        .expect("written");
     let digest = format!("sha256:{}", "0".repeat(64));
     for (value, expected) in [
-        (
-            "operator.image.tag=v1",
-            "published.example/a/getvpn/operator:v1",
-        ),
-        (
-            "global.imageRegistry=own.example",
-            "own.example/getvpn/operator:",
-        ),
+        ("operator.image.tag=v1", "published.example/a/getvpn/operator:v1"),
+        ("global.imageRegistry=own.example", "own.example/getvpn/operator:"),
         ("global.imagesOnNodes=true", "getvpn/operator:"),
         ("operator.image.repository=own/operator", "own/operator:"),
-        (
-            &format!("operator.image.digest={digest}"),
-            "getvpn/operator@",
-        ),
+        (&format!("operator.image.digest={digest}"), "getvpn/operator@"),
     ] {
-        let output = helm.run(&[
-            "template",
-            "getvpn",
-            &chart.to_string_lossy(),
-            "--set",
-            value,
-        ]);
+        let output = helm.run(&["template", "getvpn", &chart.to_string_lossy(), "--set", value]);
         let text = String::from_utf8_lossy(&output.stdout);
-        assert!(
-            text.contains(&format!(" image: {expected}")),
-            "{value}: {output:?}"
-        );
+        assert!(text.contains(&format!(" image: {expected}")), "{value}: {output:?}");
     }
 }
 

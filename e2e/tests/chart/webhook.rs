@@ -10,9 +10,7 @@ use crate::render::{Helm, filter_by_kind, find_object};
 fn selector_matches(selector: &Value, labels: &[(&str, &str)]) -> bool {
     let value = |key: &str| labels.iter().find(|(name, _)| *name == key).map(|it| it.1);
     let labels_match = selector["matchLabels"].as_object().is_none_or(|required| {
-        required
-            .iter()
-            .all(|(key, required)| value(key) == required.as_str())
+        required.iter().all(|(key, required)| value(key) == required.as_str())
     });
     let list = selector["matchExpressions"].as_array();
     let expressions = list.map(Vec::as_slice).unwrap_or_default();
@@ -31,10 +29,7 @@ fn selector_matches(selector: &Value, labels: &[(&str, &str)]) -> bool {
 }
 
 fn namespace_labels(name: &str) -> [(&str, &str); 2] {
-    [
-        ("kubernetes.io/metadata.name", name),
-        ("getvpn.dev/injection", "enabled"),
-    ]
+    [("kubernetes.io/metadata.name", name), ("getvpn.dev/injection", "enabled")]
 }
 
 #[test]
@@ -44,10 +39,7 @@ fn webhook_selects_opted_in_namespaces_but_no_system_namespaces() {
     let objects = helm.objects("getvpn", &[]);
     let [webhook, protection] = WEBHOOK_CONFIGURATIONS.map(|name| {
         let webhooks = &find_object(&objects, "MutatingWebhookConfiguration", name)["webhooks"];
-        assert!(
-            webhooks[1].is_null(),
-            "a second webhook in {name} breaks `helm rollback`"
-        );
+        assert!(webhooks[1].is_null(), "a second webhook in {name} breaks `helm rollback`");
         &webhooks[0]
     });
     let mut expected = webhook.clone();
@@ -59,43 +51,19 @@ fn webhook_selects_opted_in_namespaces_but_no_system_namespaces() {
     assert_eq!(*protection, expected);
     let selector = &webhook["namespaceSelector"];
     assert!(selector_matches(selector, &namespace_labels("wan")));
-    assert!(!selector_matches(
-        selector,
-        &[("kubernetes.io/metadata.name", "wan")]
-    ));
-    let released = [
-        &namespace_labels("wan")[..],
-        &[(crds::pod::RELEASED_LABEL, "1")],
-    ]
-    .concat();
+    assert!(!selector_matches(selector, &[("kubernetes.io/metadata.name", "wan")]));
+    let released = [&namespace_labels("wan")[..], &[(crds::pod::RELEASED_LABEL, "1")]].concat();
     assert!(!selector_matches(selector, &released));
-    for excluded in [
-        "getvpn-system",
-        "kube-system",
-        "kube-public",
-        "kube-node-lease",
-    ] {
-        assert!(
-            !selector_matches(selector, &namespace_labels(excluded)),
-            "{excluded}"
-        );
+    for excluded in ["getvpn-system", "kube-system", "kube-public", "kube-node-lease"] {
+        assert!(!selector_matches(selector, &namespace_labels(excluded)), "{excluded}");
     }
     let pods = &webhook["objectSelector"];
     assert!(selector_matches(pods, &[]));
     assert!(selector_matches(pods, &[("getvpn.dev/inject", "enabled")]));
-    assert!(!selector_matches(
-        pods,
-        &[("getvpn.dev/inject", "disabled")]
-    ));
+    assert!(!selector_matches(pods, &[("getvpn.dev/inject", "disabled")]));
     // Key server pods bypass the webhook, so they can be recreated while the operator is down.
-    assert!(!selector_matches(
-        pods,
-        &[(labels::ROLE_LABEL, labels::ROLE_KEY_SERVER)]
-    ));
-    assert!(selector_matches(
-        pods,
-        &[(labels::ROLE_LABEL, labels::ROLE_MEMBER)]
-    ));
+    assert!(!selector_matches(pods, &[(labels::ROLE_LABEL, labels::ROLE_KEY_SERVER)]));
+    assert!(selector_matches(pods, &[(labels::ROLE_LABEL, labels::ROLE_MEMBER)]));
     assert_eq!(
         webhook["matchConditions"][0]["expression"],
         "!request.namespace.startsWith('kube-')"
@@ -118,11 +86,8 @@ fn webhook_selects_opted_in_namespaces_but_no_system_namespaces() {
 fn webhook_targets_operator_service_and_omits_ca_bundle() {
     let helm = Helm::find();
     let objects = helm.objects("getvpn", &["ports.webhook=9443"]);
-    let configuration = find_object(
-        &objects,
-        "MutatingWebhookConfiguration",
-        WEBHOOK_CONFIGURATIONS[0],
-    );
+    let configuration =
+        find_object(&objects, "MutatingWebhookConfiguration", WEBHOOK_CONFIGURATIONS[0]);
     let client = &configuration["webhooks"][0]["clientConfig"];
     assert_eq!(
         *client,
@@ -134,14 +99,8 @@ fn webhook_targets_operator_service_and_omits_ca_bundle() {
     assert_eq!(service["spec"]["ports"][0]["port"], 443);
     assert_eq!(service["spec"]["ports"][0]["targetPort"], "webhook");
     let pod = &find_object(&objects, "Deployment", "getvpn-operator")["spec"]["template"];
-    let ports = pod["spec"]["containers"][0]["ports"]
-        .as_array()
-        .expect("ports");
-    assert!(
-        ports
-            .iter()
-            .any(|port| port["name"] == "webhook" && port["containerPort"] == 9443)
-    );
+    let ports = pod["spec"]["containers"][0]["ports"].as_array().expect("ports");
+    assert!(ports.iter().any(|port| port["name"] == "webhook" && port["containerPort"] == 9443));
     assert!(selector_matches(
         &json!({ "matchLabels": service["spec"]["selector"] }),
         &pod["metadata"]["labels"]
@@ -158,11 +117,8 @@ fn webhook_targets_operator_service_and_omits_ca_bundle() {
 fn watch_namespaces_also_restricts_webhook() {
     let helm = Helm::find();
     let objects = helm.objects("getvpn", &["watchNamespaces={blue}"]);
-    let configuration = find_object(
-        &objects,
-        "MutatingWebhookConfiguration",
-        WEBHOOK_CONFIGURATIONS[0],
-    );
+    let configuration =
+        find_object(&objects, "MutatingWebhookConfiguration", WEBHOOK_CONFIGURATIONS[0]);
     let selector = &configuration["webhooks"][0]["namespaceSelector"];
     assert!(selector_matches(selector, &namespace_labels("blue")));
     assert!(!selector_matches(selector, &namespace_labels("green")));
@@ -173,9 +129,7 @@ fn watch_namespaces_also_restricts_webhook() {
     let constraints = policies
         .iter()
         .filter(|policy| {
-            !policy["metadata"]["name"]
-                .as_str()
-                .is_some_and(|it| it.ends_with("-stay"))
+            !policy["metadata"]["name"].as_str().is_some_and(|it| it.ends_with("-stay"))
         })
         .map(|policy| &policy["spec"]["matchConstraints"]);
     let pod_constraints: Vec<_> = constraints

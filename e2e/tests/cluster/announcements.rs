@@ -74,11 +74,7 @@ fn serve(pod: &EchoPod) {
 
 /// Sends one request from `source_port`, and never repeats a datagram.
 fn request(from: &EchoPod, source_port: u16, protocol: &str, to: SocketAddr, data: &[u8]) -> bool {
-    let kind = if protocol == "TCP" {
-        Type::STREAM
-    } else {
-        Type::DGRAM
-    };
+    let kind = if protocol == "TCP" { Type::STREAM } else { Type::DGRAM };
     let mut socket = inside(from, || Socket::new(Domain::IPV4, kind, None));
     let mut exchange = || {
         // A reset frees the port at once.
@@ -108,12 +104,7 @@ impl<'a> Scenario<'a> {
         let place = |index: usize| (&namespaces[PODS[index].1], PODS[index].0, index % 2);
         let pods = EchoPod::start([0, 1, 2, 3].map(place));
         pods.iter().for_each(serve);
-        Self {
-            cluster,
-            namespaces,
-            group,
-            pods,
-        }
+        Self { cluster, namespaces, group, pods }
     }
 
     fn protected(&self) -> [&Namespace<'a>; 2] {
@@ -146,11 +137,7 @@ impl<'a> Scenario<'a> {
             Ok(Some(()))
         };
         Cluster::wait_for(phase, TIMEOUT, matches).expect(phase);
-        println!(
-            "{phase}: {} of {} flows pass",
-            expected.len(),
-            all_flows().count()
-        );
+        println!("{phase}: {} of {} flows pass", expected.len(), all_flows().count());
     }
 
     fn apply_policy(&self, pod: usize, name: &str, direction: &str, rules: &[Value]) {
@@ -194,11 +181,7 @@ impl<'a> Scenario<'a> {
             let rendered = Vec::from_iter(rules.iter().map(render));
             self.apply_policy(subject, &direction.to_lowercase(), direction, &rendered);
             allowed.retain(|&(from, to, used)| {
-                let (local, remote) = if side == "from" {
-                    (to, from)
-                } else {
-                    (from, to)
-                };
+                let (local, remote) = if side == "from" { (to, from) } else { (from, to) };
                 let allows = |&(peer, service): &(usize, usize)| {
                     peer == remote && (service == used || service >= SERVICES.len())
                 };
@@ -239,9 +222,7 @@ impl<'a> Scenario<'a> {
         let counters: Value = serde_json::from_str(&counters).expect("JSON");
         let all = counters["nftables"].as_array().into_iter().flatten();
         let mut own = all.filter(|entry| entry["counter"]["name"] == "not_announced");
-        let packets = own
-            .next()
-            .and_then(|entry| entry["counter"]["packets"].as_u64());
+        let packets = own.next().and_then(|entry| entry["counter"]["packets"].as_u64());
         packets.expect("a counter")
     }
 
@@ -296,21 +277,11 @@ impl<'a> Scenario<'a> {
         };
         let set_mode = |mode: &str| {
             let patch = json!({ "spec": { "networkPolicies": mode } }).to_string();
-            let patch = [
-                "patch",
-                "groupmember/protected",
-                "--type=merge",
-                "-p",
-                &patch,
-            ];
+            let patch = ["patch", "groupmember/protected", "--type=merge", "-p", &patch];
             self.namespaces[PODS[1].1].kubectl(&patch).expect("patched");
         };
         self.group.patch(&json!({ "flowAnnouncements": null }));
-        wait_for_group(&|status| {
-            status
-                .to_string()
-                .contains("set `networkPolicies: Enforce`")
-        });
+        wait_for_group(&|status| status.to_string().contains("set `networkPolicies: Enforce`"));
         set_mode("Enforce");
         wait_for_group(&|status| status["flowAnnouncements"].is_null());
         self.group.patch(&json!({ "flowAnnouncements": {} }));
@@ -346,11 +317,7 @@ impl<'a> Scenario<'a> {
         let words = [0x4500, 28, MAGIC, 0x4000, 63 << 8 | 17, 0].map(u16::to_be_bytes);
         let ports = [20_001, SERVICES[2].1, 8, 0].map(u16::to_be_bytes);
         let addresses = [source.octets(), destination.octets()];
-        let announcement = [
-            words.as_flattened(),
-            addresses.as_flattened(),
-            ports.as_flattened(),
-        ];
+        let announcement = [words.as_flattened(), addresses.as_flattened(), ports.as_flattened()];
         let capture = self.capture();
         std::thread::scope(|scope| {
             let request = scope.spawn(|| self.passes((0, 1, 2), 20_001));
@@ -375,12 +342,7 @@ impl<'a> Scenario<'a> {
         .expect("off");
         let unannounced = self.start_load();
         self.group.patch(&json!({ "flowAnnouncements": {} }));
-        wait_for_condition(
-            &self.group.home,
-            "getvpngroup/g",
-            "FlowsChecked",
-            "Enforced",
-        );
+        wait_for_condition(&self.group.home, "getvpngroup/g", "FlowsChecked", "Enforced");
         load.check("turned off and on");
         unannounced.check("turned on");
         drop((load, unannounced));
@@ -412,20 +374,10 @@ impl<'a> Scenario<'a> {
             run_inside(&self.pods[0], "ping", &["-c1", "-W5", &address])
         };
         let rehearsal = ["--announce-flows", "--rehearse"];
-        (self.group).expect(
-            "protect",
-            &self.protected(),
-            &rehearsal,
-            (0, "found nothing"),
-        );
+        (self.group).expect("protect", &self.protected(), &rehearsal, (0, "found nothing"));
         ping();
         let problem = "to `api` ICMP";
-        wait_for_condition(
-            &self.namespaces[1],
-            "groupmember/protected",
-            "Migrated",
-            problem,
-        );
+        wait_for_condition(&self.namespaces[1], "groupmember/protected", "Migrated", problem);
         let flags = ["--announce-flows", "--allow-protocol=icmp"];
         (self.group).expect("protect", &self.protected(), &flags, (0, "is encrypted"));
         ping();

@@ -70,12 +70,9 @@ impl Script {
         Cluster::wait_for("the servers", TIMEOUT, || {
             let round = self.next_round();
             for (name, result) in &round {
-                let expects_error = ["error", "reset", "without endpoints"]
-                    .iter()
-                    .any(|word| name.contains(word));
-                let is_error = result
-                    .as_str()
-                    .is_some_and(|text| text.starts_with("error"));
+                let expects_error =
+                    ["error", "reset", "without endpoints"].iter().any(|word| name.contains(word));
+                let is_error = result.as_str().is_some_and(|text| text.starts_with("error"));
                 ensure!(is_error == expects_error, "{name}: {result}");
             }
             Ok(Some(round))
@@ -88,11 +85,7 @@ impl Script {
     fn compare(&self, plain: &Round, phase: &str) -> BTreeSet<String> {
         let mut rounds = Vec::from_iter(self.rounds.try_iter());
         rounds.extend([self.next_round(), self.next_round()]);
-        println!(
-            "{phase}: {} rounds of {} experiments",
-            rounds.len(),
-            plain.len()
-        );
+        println!("{phase}: {} rounds of {} experiments", rounds.len(), plain.len());
         let (mut different, mut unexpected) = (Round::new(), BTreeSet::new());
         for (number, round) in rounds.into_iter().enumerate() {
             different = round;
@@ -100,10 +93,7 @@ impl Script {
             let is_known = |name: &String| DIFFERENCES.iter().any(|(known, _)| known == name);
             unexpected.extend(different.iter().filter(|(name, _)| !is_known(name)).map(
                 |(name, result)| {
-                    format!(
-                        "{name}: {result} instead of {} in round {number}",
-                        plain[name]
-                    )
+                    format!("{name}: {result} instead of {} in round {number}", plain[name])
                 },
             ));
         }
@@ -152,10 +142,7 @@ fn create_service(namespace: &Namespace<'_>, name: &str) -> String {
     let service = json!({ "apiVersion": "v1", "kind": "Service", "metadata": { "name": name }, "spec": spec });
     namespace.apply(&service.to_string()).expect("applied");
     let service = namespace.json(&["service", name]).expect("the Service");
-    service["spec"]["clusterIP"]
-        .as_str()
-        .expect("an address")
-        .to_owned()
+    service["spec"]["clusterIP"].as_str().expect("an address").to_owned()
 }
 
 /// Makes a pod forward its port 80 to `service`, as Tailscale's ingress proxy does.
@@ -181,10 +168,8 @@ fn protect_programs(cluster: &Cluster, name: &str, others: &[&str], check_others
     let [client, near, far, proxy] = pods.map(|(pod, _)| attach(&namespace, pod));
     let outsider = attach(&home, "outsider");
     start_proxy(&proxy.0, &service);
-    let _servers = [
-        Script::start(&near.0, &["serve", "programs"]),
-        Script::start(&far.0, &["serve"]),
-    ];
+    let _servers =
+        [Script::start(&near.0, &["serve", "programs"]), Script::start(&far.0, &["serve"])];
     let mut addresses = json!({ "near": near.1, "far": far.1, "proxy": proxy.1, "service": service, "empty": empty });
     let plain = Script::call(&client.0, &addresses).wait_until_served();
     let outside = Script::call(&outsider.0, &json!({ "proxy": proxy.1 }));
@@ -194,12 +179,7 @@ fn protect_programs(cluster: &Cluster, name: &str, others: &[&str], check_others
 
     let (plugin, group) = (Plugin::new(&home), format!("{}/all", home.name));
     let run = |command: &str, options: &[&str]| {
-        let arguments = [
-            &[command, "namespace", "--timeout=5m", name],
-            others,
-            options,
-        ]
-        .concat();
+        let arguments = [&[command, "namespace", "--timeout=5m", name], others, options].concat();
         let (code, output, error) = plugin.run(&arguments, None);
         assert_eq!(code, 0, "{output}{error}");
         output
@@ -228,21 +208,10 @@ fn protect_programs(cluster: &Cluster, name: &str, others: &[&str], check_others
     assert!(output.contains("Multicast stays unencrypted"), "{output}");
     assert_eq!(observe("protect", true), (known.clone(), true));
 
-    let options = [
-        "--group",
-        &group,
-        "--keying=pairs",
-        "--multicast=239.1.0.0/16,224.0.0.251",
-    ];
+    let options = ["--group", &group, "--keying=pairs", "--multicast=239.1.0.0/16,224.0.0.251"];
     let output = run("protect", &options);
-    assert!(
-        output.contains("Outsiders can no longer read it"),
-        "{output}"
-    );
-    assert!(
-        !output.contains("InboundO"),
-        "the migration stepped back: {output}"
-    );
+    assert!(output.contains("Outsiders can no longer read it"), "{output}");
+    assert!(!output.contains("InboundO"), "the migration stepped back: {output}");
     assert_eq!(observe("multicast", true), (known, false));
     let (code, output, error) = plugin.run(&["diagnose", "-n", name], None);
     assert_eq!(code, 0, "{output}{error}");
@@ -254,23 +223,16 @@ fn protect_programs(cluster: &Cluster, name: &str, others: &[&str], check_others
     .expect("named");
 
     let patch = r#"{"spec": {"multicastDelivery": "HeadEndReplication"}}"#;
-    home.kubectl(&["patch", "getvpngroup", "all", "--type=merge", "-p", patch])
-        .expect("patched");
+    home.kubectl(&["patch", "getvpngroup", "all", "--type=merge", "-p", patch]).expect("patched");
     let replicated = json!({ "near": near.1, "far": far.1, "proxy": proxy.1, "replicated": true });
-    println!(
-        "{:?}",
-        Script::call(&client.0, &replicated).wait_until_served()
-    );
+    println!("{:?}", Script::call(&client.0, &replicated).wait_until_served());
     assert!(!observe("replication", true).1);
 
     run("unprotect", &[]);
     assert!(observe("unprotect", false).1);
     let stream = inside.finish();
     println!("{stream:?}");
-    assert_eq!(
-        [&stream["received"], &stream["different"]],
-        [&stream["sent"]; 2]
-    );
+    assert_eq!([&stream["received"], &stream["different"]], [&stream["sent"]; 2]);
 }
 
 mod alone {

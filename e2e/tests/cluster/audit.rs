@@ -54,10 +54,7 @@ fn wait_for_output(cluster: &Cluster, arguments: &str, code: i32, expected: &str
 
 fn list_addresses(cluster: &Cluster, namespace: &str) -> Result<Vec<IpAddr>> {
     let pods = cluster.items(&["-n", namespace, "pods"])?;
-    Ok(pods
-        .iter()
-        .filter_map(|pod| parse_pod_ip(pod).ok())
-        .collect())
+    Ok(pods.iter().filter_map(|pod| parse_pod_ip(pod).ok()).collect())
 }
 
 fn start_nginx(outside: &Namespace<'_>) -> Result<IpAddr> {
@@ -72,9 +69,7 @@ fn start_nginx(outside: &Namespace<'_>) -> Result<IpAddr> {
             }],
         },
     });
-    Cluster::wait_for("nginx", TIMEOUT, || {
-        outside.apply(&pod.to_string()).map(Some)
-    })?;
+    Cluster::wait_for("nginx", TIMEOUT, || outside.apply(&pod.to_string()).map(Some))?;
     outside.wait_for_pod_ready("nginx", TIMEOUT)
 }
 
@@ -103,18 +98,10 @@ fn start_prometheus(
         .map(Running)?;
     Cluster::wait_for("Prometheus", TIMEOUT, || {
         let ready = ["wget", "-qO-", "http://127.0.0.1:9090/-/ready"];
-        cluster
-            .exec("e2e-outside", "prometheus", "main", &ready)
-            .map(Some)
+        cluster.exec("e2e-outside", "prometheus", "main", &ready).map(Some)
     })?;
     let mut forward = e2e_cluster::kubectl::kubectl(&cluster.paths)?
-        .args([
-            "-n",
-            "e2e-outside",
-            "port-forward",
-            "pod/prometheus",
-            ":9090",
-        ])
+        .args(["-n", "e2e-outside", "port-forward", "pod/prometheus", ":9090"])
         .stdout(Stdio::piped())
         .spawn()
         .map(Running)?;
@@ -134,13 +121,8 @@ fn replace_leader(cluster: &Cluster) -> Result<()> {
     let leases = cluster.kubectl(&["-n", OPERATOR_NAMESPACE, "get", "leases"])?;
     let mut pods = cluster.operator_pods()?.into_iter();
     let leader = pods.find(|pod| leases.contains(pod["metadata"]["name"].as_str().unwrap_or("-")));
-    send_signal(
-        find_pod_pid(&leader.context("no leader")?, Some("operator"))?,
-        "-9",
-    );
-    Cluster::wait_for("a new period", TIMEOUT, || {
-        Ok((since()? != before).then_some(()))
-    })
+    send_signal(find_pod_pid(&leader.context("no leader")?, Some("operator"))?, "-9");
+    Cluster::wait_for("a new period", TIMEOUT, || Ok((since()? != before).then_some(())))
 }
 
 fn check_healthy_application(cluster: &Cluster, quickstart: &Quickstart<'_>) -> Result<()> {
@@ -149,13 +131,7 @@ fn check_healthy_application(cluster: &Cluster, quickstart: &Quickstart<'_>) -> 
     quickstart.apply()?;
     let nginx = start_nginx(&outside)?;
     let visit = format!("while sleep 1; do wget -qO- http://{nginx}:8080/hostname; done");
-    outside.apply(&member_pod(
-        "prometheus",
-        "none",
-        NODES[0],
-        &["sh", "-c", &visit],
-        "",
-    ))?;
+    outside.apply(&member_pod("prometheus", "none", NODES[0], &["sh", "-c", &visit], ""))?;
     outside.wait_for_pod_ready("prometheus", TIMEOUT)?;
     quickstart.protect(&Plugin::binary_path(), &mut Progress::silent())?;
     let directory = tempfile::tempdir()?;
@@ -172,41 +148,20 @@ fn check_healthy_application(cluster: &Cluster, quickstart: &Quickstart<'_>) -> 
     ensure!(run(cluster, "report --check")?.0 == 3);
 
     let history = format!("report --prometheus {url} --since");
-    wait_for_output(
-        cluster,
-        &format!("{history} 2m --check=members"),
-        0,
-        "always yes",
-    )?;
+    wait_for_output(cluster, &format!("{history} 2m --check=members"), 0, "always yes")?;
     replace_leader(cluster)?;
-    wait_for_output(
-        cluster,
-        &format!("{history} 1m --check=members"),
-        0,
-        "always yes",
-    )?;
+    wait_for_output(cluster, &format!("{history} 1m --check=members"), 0, "always yes")?;
     let page = concat!(env!("CARGO_TARGET_TMPDIR"), "/audit.html");
-    wait_for_output(
-        cluster,
-        &format!("{history} 15m -o {page}"),
-        0,
-        "incomplete",
-    )?;
+    wait_for_output(cluster, &format!("{history} 15m -o {page}"), 0, "incomplete")?;
     let report: Value = serde_json::from_str(&run(cluster, &format!("{history} 90d -ojson"))?.1)?;
     let front = &report["history"]["namespaces"][1];
     let periods = front["periods"].as_array().context("no periods")?;
     ensure!(periods[0]["state"] == "gap" && front["seconds"]["yes"].as_i64() >= Some(120));
-    ensure!(
-        front["seconds"]["no"] == 0 && front["borderBytes"] != 0,
-        "{front}"
-    );
+    ensure!(front["seconds"]["no"] == 0 && front["borderBytes"] != 0, "{front}");
     let enforced = report["enforcement"]["items"].as_array().map(Vec::len);
     ensure!(enforced == Some(3), "{}", report["enforcement"]);
     let captured = watch.finish()?;
-    ensure!(
-        captured.esp > 100 && captured.plaintext == 0,
-        "{captured:?}"
-    );
+    ensure!(captured.esp > 100 && captured.plaintext == 0, "{captured:?}");
     Ok(())
 }
 
@@ -218,10 +173,7 @@ fn check_jobs(cluster: &Cluster) -> Result<()> {
     let run_job = |name: &str| {
         let request = format!("http://{db}:8080/hostname");
         let pod = member_pod(name, "none", NODES[1], &["wget", "-qO-", &request], "");
-        cluster.apply(
-            "shop",
-            &pod.replace("spec:\n", "spec:\n  restartPolicy: Never\n"),
-        )?;
+        cluster.apply("shop", &pod.replace("spec:\n", "spec:\n  restartPolicy: Never\n"))?;
         let done = "--for=jsonpath={.status.phase}=Succeeded";
         cluster.kubectl(&["-n", "shop", "wait", done, "--timeout=200s", "pod", name])
     };
@@ -245,35 +197,20 @@ fn check_jobs(cluster: &Cluster) -> Result<()> {
         let member = ["-n", namespace, "patch", "groupmember", "protected"];
         cluster.kubectl(&[&member[..], &["--type=merge", "-p", &patch]].concat())?;
     }
-    wait_for_output(
-        cluster,
-        "report --check=members -n data",
-        3,
-        "(bypass legacy)",
-    )?;
+    wait_for_output(cluster, "report --check=members -n data", 3, "(bypass legacy)")?;
     let captured = watch.finish()?;
     ensure!(captured.plaintext > 0, "{captured:?}");
     replace_leader(cluster)?;
-    ensure!(
-        run(cluster, "report --check=members -n data")?
-            .1
-            .contains("No: ")
-    );
+    ensure!(run(cluster, "report --check=members -n data")?.1.contains("No: "));
     Ok(())
 }
 
 fn protect_all_and_start_cold(cluster: &Cluster, quickstart: &Quickstart<'_>) -> Result<()> {
     quickstart.apply()?;
     let (code, output) = run(cluster, "protect --all --except default")?;
-    ensure!(
-        code == 2 && output.contains("confirm with --yes"),
-        "{output}"
-    );
+    ensure!(code == 2 && output.contains("confirm with --yes"), "{output}");
     ensure!(cluster.items(&["groupmembers"])?.is_empty());
-    let (code, output) = run(
-        cluster,
-        "protect --all --except default --yes --hold-seconds=5",
-    )?;
+    let (code, output) = run(cluster, "protect --all --except default --yes --hold-seconds=5")?;
     println!("{output}");
     ensure!(code == 0 && output.contains("To be protected: data, front, shop."));
     ensure!(output.contains(&format!("Skipping {OPERATOR_NAMESPACE}")));

@@ -31,10 +31,7 @@ impl<'a> Plugin<'a> {
     }
 
     pub(crate) fn with_kubeconfig(namespace: &'a Namespace<'a>, kubeconfig: PathBuf) -> Self {
-        Self {
-            namespace,
-            kubeconfig,
-        }
+        Self { namespace, kubeconfig }
     }
 
     pub(crate) fn binary_path() -> PathBuf {
@@ -50,10 +47,7 @@ impl<'a> Plugin<'a> {
         let helm = e2e_cluster::kubectl::helm_path(&cluster.paths).expect("Helm");
         let path = std::env::var("PATH").expect("a search path");
         let mut command = Command::new(Self::binary_path());
-        command.env(
-            "PATH",
-            format!("{}:{path}", helm.with_file_name("").display()),
-        );
+        command.env("PATH", format!("{}:{path}", helm.with_file_name("").display()));
         command
     }
 
@@ -69,11 +63,7 @@ impl<'a> Plugin<'a> {
         command.stdin(file.reopen().expect("reopened"));
         let output = command.output().expect("the plugin runs");
         let text = |bytes: Vec<u8>| String::from_utf8(bytes).expect("text");
-        (
-            output.status.code().expect("no signal"),
-            text(output.stdout),
-            text(output.stderr),
-        )
+        (output.status.code().expect("no signal"), text(output.stdout), text(output.stderr))
     }
 
     /// Runs a command with `-o json` until it succeeds, and parses its output.
@@ -142,25 +132,19 @@ fn plugin_shows_and_changes_group_and_sysdump_has_no_secrets() {
     let namespace = Namespace::new(&cluster, "e2e-command-line").expect("a namespace");
     namespace.apply(&group_manifest("wan", 3)).expect("applied");
     for (pod, node) in [("left", NODES[0]), ("right", NODES[1])] {
-        namespace
-            .apply(&member_pod(pod, "wan", node, &["sleep", "86400"], ""))
-            .expect("applied");
+        namespace.apply(&member_pod(pod, "wan", node, &["sleep", "86400"], "")).expect("applied");
     }
     for pod in ["left", "right"] {
         namespace.wait_for_pod_ready(pod, TIMEOUT).expect("ready");
     }
-    namespace
-        .wait_for_group_ready("wan", TIMEOUT)
-        .expect("key servers");
+    namespace.wait_for_group_ready("wan", TIMEOUT).expect("key servers");
     let plugin = Plugin::new(&namespace);
 
     Cluster::wait_for("one primary and two secondaries", TIMEOUT, || {
         let servers = plugin.json(&["keyservers", "wan"]);
         let mut roles: BTreeMap<String, usize> = BTreeMap::new();
         for server in servers.as_array().expect("rows") {
-            *roles
-                .entry(server["role"].as_str().expect("a role").to_owned())
-                .or_default() += 1;
+            *roles.entry(server["role"].as_str().expect("a role").to_owned()).or_default() += 1;
         }
         let expected = BTreeMap::from([("Primary".to_owned(), 1), ("Secondary".to_owned(), 2)]);
         anyhow::ensure!(roles == expected, "{servers}");
@@ -175,18 +159,10 @@ fn plugin_shows_and_changes_group_and_sysdump_has_no_secrets() {
     })
     .expect("listed");
     let before = plugin.json(&["sa", "wan"]);
-    assert!(
-        plugin
-            .run_until_ok(&["status", "wan"])
-            .contains("Needs attention")
-    );
+    assert!(plugin.run_until_ok(&["status", "wan"]).contains("Needs attention"));
 
     // A dry run changes nothing. A real rekey makes the staged key current.
-    assert!(
-        plugin
-            .run_until_ok(&["rekey", "wan", "--dry-run"])
-            .contains("Nothing was changed")
-    );
+    assert!(plugin.run_until_ok(&["rekey", "wan", "--dry-run"]).contains("Nothing was changed"));
     let staged = before
         .as_array()
         .expect("rows")
@@ -305,10 +281,7 @@ fn running_pods_switch_to_keys_of_recreated_group_without_leaking_plaintext() {
         let pod = namespace.json(&["pod", "wan-ks-0"]).expect("the pod");
         let pid = find_pod_pid(&pod, Some("keyserver")).expect("its process");
         send_signal(pid, "-STOP");
-        (
-            pid,
-            format!("/proc/{pid}/root/var/lib/getvpn/keyserver.redb"),
-        )
+        (pid, format!("/proc/{pid}/root/var/lib/getvpn/keyserver.redb"))
     };
     let (pid, store) = suspend_key_server();
     let snapshot = std::fs::read(store).expect("the store");
@@ -350,22 +323,15 @@ fn running_pods_switch_to_keys_of_recreated_group_without_leaking_plaintext() {
     let volumes = ["persistentvolumeclaim", "--selector=getvpn.dev/group=wan"];
     let recreate_group = || {
         let allow = "getvpn.dev/allow-deletion=true";
-        namespace
-            .kubectl(&["annotate", "getvpngroup", "wan", allow])
-            .expect("annotated");
+        namespace.kubectl(&["annotate", "getvpngroup", "wan", allow]).expect("annotated");
         delete(&["getvpngroup", "wan"]);
         delete(&volumes);
-        namespace
-            .apply(&group_manifest("wan", 1))
-            .expect("applied again");
+        namespace.apply(&group_manifest("wan", 1)).expect("applied again");
     };
     let delete_volumes = || {
         // The claims are only removed once no pod uses them, so do not wait.
         delete(&[&volumes[..], &["--wait=false"]].concat());
-        delete(&[
-            "pod",
-            "--selector=getvpn.dev/group=wan,getvpn.dev/role=key-server",
-        ]);
+        delete(&["pod", "--selector=getvpn.dev/group=wan,getvpn.dev/role=key-server"]);
     };
     let scenarios: [(&str, &dyn Fn()); 2] = [
         ("the key servers lost their volumes", &delete_volumes),
@@ -373,10 +339,7 @@ fn running_pods_switch_to_keys_of_recreated_group_without_leaking_plaintext() {
     ];
     let pods = ["one", "other"].map(|pod| {
         let netns = PodNetns::attach(&cluster, &namespace.name, pod).expect("network");
-        (
-            netns,
-            namespace.wait_for_pod_ready(pod, TIMEOUT).expect("ready"),
-        )
+        (netns, namespace.wait_for_pod_ready(pod, TIMEOUT).expect("ready"))
     });
     let streams = [(&pods[0], &pods[1]), (&pods[1], &pods[0])].map(|(from, to)| {
         Traffic::start(&TrafficConfig {
@@ -402,9 +365,7 @@ fn running_pods_switch_to_keys_of_recreated_group_without_leaking_plaintext() {
             Ok((current.is_string() && current != old_fingerprint).then_some(()))
         })
         .expect("the key servers bootstrap again");
-        namespace
-            .wait_for_group_ready("wan", TIMEOUT)
-            .expect("ready again");
+        namespace.wait_for_group_ready("wan", TIMEOUT).expect("ready again");
         let ready = std::time::Instant::now();
         Cluster::wait_for("pings under new keys", TIMEOUT, || {
             for pod in ["one", "other"] {
@@ -416,20 +377,13 @@ fn running_pods_switch_to_keys_of_recreated_group_without_leaking_plaintext() {
             Ok(ping("3").is_ok().then_some(()))
         })
         .expect("new keys");
-        println!(
-            "{subject}: new keys {:?} after it was ready",
-            ready.elapsed()
-        );
+        println!("{subject}: new keys {:?} after it was ready", ready.elapsed());
         let evicted = plugin.json(&["members", "wan", "--evicted"]);
         if index == 0 {
             assert_ne!(wait_for_eviction_status(&cluster_id), cluster_id);
             assert_eq!(evicted[0]["identity"], OFFLINE_IDENTITY, "{evicted}");
         } else {
-            assert_eq!(
-                evicted,
-                serde_json::json!([]),
-                "a recreated group must have no evictions"
-            );
+            assert_eq!(evicted, serde_json::json!([]), "a recreated group must have no evictions");
         }
     }
     // Packets are lost while the pods have different keys.
@@ -437,10 +391,7 @@ fn running_pods_switch_to_keys_of_recreated_group_without_leaking_plaintext() {
         assert!(stream.stop().expect("a report").received > 0);
     }
     let captured = watch.finish().expect("a complete capture");
-    println!(
-        "{} ESP packets, {} unencrypted",
-        captured.esp, captured.plaintext
-    );
+    println!("{} ESP packets, {} unencrypted", captured.esp, captured.plaintext);
     assert!(captured.esp > 0 && captured.plaintext == 0, "{captured:?}");
 }
 

@@ -62,13 +62,7 @@ struct Row {
 }
 
 const fn row(command: &'static str, undo: &'static [&'static str]) -> Row {
-    Row {
-        command,
-        undo,
-        in_between: &[],
-        codes: [0, 0],
-        stride: 1,
-    }
+    Row { command, undo, in_between: &[], codes: [0, 0], stride: 1 }
 }
 
 #[rustfmt::skip]
@@ -140,9 +134,7 @@ impl<'a> Bench<'a> {
             },
         });
         for object in [namespace, deployment] {
-            west.cluster
-                .apply(TARGET, &object.to_string())
-                .expect("applied");
+            west.cluster.apply(TARGET, &object.to_string()).expect("applied");
         }
         west.kubectl(TARGET, "rollout status deployment/web");
         let bench = Self {
@@ -154,13 +146,8 @@ impl<'a> Bench<'a> {
             |name, text: &str| std::fs::write(bench.files.path().join(name), text).expect(name);
         write("gateway.yaml", GATEWAY);
         write("input", "a long enough passphrase\n");
-        let export = bench
-            .build_command("rsa export -n getvpn-system", &[])
-            .output();
-        write(
-            "key.pem",
-            &String::from_utf8_lossy(&export.expect("it runs").stdout),
-        );
+        let export = bench.build_command("rsa export -n getvpn-system", &[]).output();
+        write("key.pem", &String::from_utf8_lossy(&export.expect("it runs").stdout));
         bench
     }
 
@@ -174,10 +161,7 @@ impl<'a> Bench<'a> {
     fn build_command(&self, command: &str, flags: &[&str]) -> Command {
         let mut plugin = Plugin::command(&self.sites.west.cluster);
         plugin.env("KUBECONFIG", self.relay.kubeconfig());
-        plugin
-            .args(flags)
-            .args(self.expand(command).split(' '))
-            .process_group(0);
+        plugin.args(flags).args(self.expand(command).split(' ')).process_group(0);
         plugin.stdin(File::open(self.files.path().join("input")).expect("written"));
         plugin.stdout(Stdio::piped()).stderr(Stdio::piped());
         plugin
@@ -202,10 +186,7 @@ impl<'a> Bench<'a> {
         let check = || {
             let found = self.read_facts();
             let (extra, missing) = (&found - expected, expected - &found);
-            ensure!(
-                found == *expected,
-                "unexpected: {extra:#?}\nmissing: {missing:#?}"
-            );
+            ensure!(found == *expected, "unexpected: {extra:#?}\nmissing: {missing:#?}");
             Ok(Some(()))
         };
         let result = Cluster::wait_for(situation, Duration::from_secs(40), check);
@@ -217,11 +198,7 @@ impl<'a> Bench<'a> {
         for command in row.undo {
             match self.expand(command).strip_prefix("kubectl ") {
                 Some(rest) => drop(
-                    self.sites
-                        .west
-                        .cluster
-                        .kubectl(&Vec::from_iter(rest.split(' ')))
-                        .expect(rest),
+                    self.sites.west.cluster.kubectl(&Vec::from_iter(rest.split(' '))).expect(rest),
                 ),
                 None => _ = self.run(command, &[]),
             }
@@ -242,10 +219,7 @@ impl<'a> Bench<'a> {
 
         let ends = Ends { row, before, after };
         self.check_permissions(&ends, &requests);
-        self.check_interruptions(
-            &ends,
-            requests.iter().filter(|request| request.is_write).count(),
-        );
+        self.check_interruptions(&ends, requests.iter().filter(|request| request.is_write).count());
     }
 
     fn check_permissions(&self, ends: &Ends<'_>, requests: &[Request]) {
@@ -283,10 +257,7 @@ impl<'a> Bench<'a> {
             self.undo(row);
             self.wait_for(&ends.before, "the undo to leave nothing");
         }
-        println!(
-            "{}: interrupted after each write, and continued",
-            row.command
-        );
+        println!("{}: interrupted after each write, and continued", row.command);
         self.relay.interrupt_after(row.stride, true);
         let code = loop {
             if let Some(code) = self.run(row.command, &[]) {
@@ -325,23 +296,16 @@ impl Ends<'_> {
 #[test]
 fn the_table_has_every_command_that_changes_a_cluster() {
     let plugin = <kubectl_getvpn::cli::Arguments as clap::CommandFactory>::command();
-    for command in plugin
-        .get_subcommands()
-        .filter(|command| !command.is_hide_set())
-    {
+    for command in plugin.get_subcommands().filter(|command| !command.is_hide_set()) {
         let name = command.get_name();
         let mut names = Vec::from_iter(
-            command
-                .get_subcommands()
-                .map(|inner| format!("{name} {}", inner.get_name())),
+            command.get_subcommands().map(|inner| format!("{name} {}", inner.get_name())),
         );
         if names.is_empty() || OTHER_COMMANDS.contains(&name) {
             names = vec![name.to_owned()];
         }
         for name in names {
-            let has_row = TABLE
-                .iter()
-                .any(|row| row.command.starts_with(&format!("{name} ")));
+            let has_row = TABLE.iter().any(|row| row.command.starts_with(&format!("{name} ")));
             assert!(has_row != OTHER_COMMANDS.contains(&name.as_str()), "{name}");
         }
     }
@@ -353,9 +317,7 @@ fn no_command_leaves_anything_weaker_than_the_user_asked_for() {
     let sites = Sites::connect();
     let bench = Bench::new(&sites);
     let first = std::env::var("GETVPN_FIRST_COMMAND").unwrap_or_default();
-    let rows = TABLE
-        .iter()
-        .skip_while(|row| !row.command.starts_with(&first));
+    let rows = TABLE.iter().skip_while(|row| !row.command.starts_with(&first));
     // Each row prepares its own state, so one failure need not hide the others.
     let failed = rows.filter(|row| catch_unwind(AssertUnwindSafe(|| bench.check(row))).is_err());
     assert_eq!(Vec::from_iter(failed.map(|row| row.command)), [""; 0]);

@@ -23,9 +23,7 @@ fn write_intermediate(namespace: &Namespace<'_>, key: &str, lifetime: Duration) 
     let root_key = KeyPair::generate().expect("a key");
     let root = parameters.self_signed(&root_key).expect("signed").pem();
     let issuer = Issuer::new(parameters.clone(), root_key);
-    parameters
-        .distinguished_name
-        .push(DnType::CommonName, "Example getvpn CA");
+    parameters.distinguished_name.push(DnType::CommonName, "Example getvpn CA");
     parameters.not_after =
         rcgen::date_time_ymd(1970, 1, 1) + runtime::clock::since_epoch() + lifetime;
     let signed = parameters.signed_by(&KeyPair::from_pem(key).expect("a key"), &issuer);
@@ -49,9 +47,7 @@ fn is_issued_by(certificate: &str, ca: &str) -> bool {
     let file = tempfile::NamedTempFile::new().expect("a file");
     std::fs::write(&file, ca).expect("written");
     let mut verify = Command::new("openssl");
-    verify
-        .args(["verify", "-partial_chain", "-CAfile"])
-        .arg(file.path());
+    verify.args(["verify", "-partial_chain", "-CAfile"]).arg(file.path());
     processes::run_with_input(&mut verify, certificate).is_ok()
 }
 
@@ -82,9 +78,7 @@ mod alone {
         let mut first = String::new();
         let fixture = Fixture::with_group(&cluster, "e2e-company-ca", |namespace, manifest| {
             let with_ca = "mode: Certificate, certificate: { caSecretRef: { name: company } }";
-            namespace
-                .apply(&manifest.replace("mode: Certificate", with_ca))
-                .expect("applied");
+            namespace.apply(&manifest.replace("mode: Certificate", with_ca)).expect("applied");
             wait_for_condition(namespace, "getvpngroup/wan", "Stalled", "does not exist");
             first = write_intermediate(namespace, &rsa_key.expect("a key"), FIRST_LIFETIME);
         });
@@ -92,10 +86,7 @@ mod alone {
         let read = |entry| read_ike_secret(namespace, entry).expect(entry);
         assert_eq!(read(IKE_CA_BUNDLE_FILE).trim(), first.trim());
         assert!(is_issued_by(&read(IKE_CERT_CHAIN_FILE), &first));
-        assert!(is_issued_by(
-            &read_certificate(&fixture.on_node.client),
-            &first
-        ));
+        assert!(is_issued_by(&read_certificate(&fixture.on_node.client), &first));
 
         let capture = fixture.capture();
         fixture.under_traffic(|| {

@@ -37,14 +37,10 @@ fn plugin_keeps_exit_codes_and_json_paths_of_every_release() {
     let cluster = Cluster::connect().expect("a cluster");
     let namespace = Namespace::new(&cluster, "e2e-compatibility").expect("a namespace");
     namespace.apply(&group_manifest("wan", 1)).expect("applied");
-    namespace
-        .wait_for_group_ready("wan", TIMEOUT)
-        .expect("served");
+    namespace.wait_for_group_ready("wan", TIMEOUT).expect("served");
     let pod = member_pod("left", "wan", NODES[0], &["sleep", "86400"], "");
     namespace.apply(&pod).expect("applied");
-    namespace
-        .wait_for_pod_ready("left", TIMEOUT)
-        .expect("ready");
+    namespace.wait_for_pod_ready("left", TIMEOUT).expect("ready");
     wait_for_registered_pods(&namespace, "wan", 1);
     let plugin = Plugin::new(&namespace);
     plugin.run_until_ok(&["rekey", "wan"]);

@@ -20,14 +20,7 @@ use crate::NODES;
 use crate::node_members::{add_node_group_member, group_label_for_node};
 
 const TIMEOUT: Duration = Duration::from_secs(200);
-const SERVERS: [&str; 6] = [
-    "deleted",
-    "forced",
-    "evicted",
-    "relabelled",
-    "replaced",
-    "lost",
-];
+const SERVERS: [&str; 6] = ["deleted", "forced", "evicted", "relabelled", "replaced", "lost"];
 const PORT: u16 = 7393;
 const SEND_INTERVAL: Duration = Duration::from_millis(50);
 
@@ -55,14 +48,10 @@ fn apply_pod(namespace: &Namespace<'_>, group: &str, name: &str) {
         ["TCP", "UDP"].map(|it| json!({ "name": it.to_lowercase(), "port": PORT, "protocol": it }));
     let spec = json!({ "selector": { "app": name }, "ports": ports });
     let service = json!({ "apiVersion": "v1", "kind": "Service", "metadata": { "name": name }, "spec": spec });
-    let manifest = format!(
-        "{}---\n{service}",
-        member_pod(&name, group, node, &["sh", "-c", &script], "")
-    );
-    Cluster::wait_for("the pod to be admitted", TIMEOUT, || {
-        namespace.apply(&manifest).map(Some)
-    })
-    .expect("admitted");
+    let manifest =
+        format!("{}---\n{service}", member_pod(&name, group, node, &["sh", "-c", &script], ""));
+    Cluster::wait_for("the pod to be admitted", TIMEOUT, || namespace.apply(&manifest).map(Some))
+        .expect("admitted");
 }
 
 /// Opens a TCP and a UDP stream, and waits until both work.
@@ -96,39 +85,22 @@ fn wait_for_echo(mut stream: &Socket) {
 impl<'a> Application<'a> {
     fn connect(namespace: &'a Namespace<'a>, group: &'static str) -> Self {
         let ready = |name| {
-            namespace
-                .wait_for_pod_ready(&format!("{group}-{name}"), TIMEOUT)
-                .expect("ready")
+            namespace.wait_for_pod_ready(&format!("{group}-{name}"), TIMEOUT).expect("ready")
         };
         let address = ready("client");
-        let client = PodNetns::attach(
-            namespace.cluster,
-            &namespace.name,
-            &format!("{group}-client"),
-        )
-        .expect("its network");
+        let client =
+            PodNetns::attach(namespace.cluster, &namespace.name, &format!("{group}-client"))
+                .expect("its network");
         let servers = SERVERS.map(|name| {
-            let mut service = namespace
-                .json(&["service", &format!("{group}-{name}")])
-                .expect("a Service");
+            let mut service =
+                namespace.json(&["service", &format!("{group}-{name}")]).expect("a Service");
             let service =
                 serde_json::from_value(service["spec"]["clusterIP"].take()).expect("an address");
             let address = ready(name);
-            let streams = [address, service]
-                .into_iter()
-                .flat_map(|to| open_streams(&client, to));
-            Server {
-                address,
-                streams: streams.collect(),
-            }
+            let streams = [address, service].into_iter().flat_map(|to| open_streams(&client, to));
+            Server { address, streams: streams.collect() }
         });
-        Self {
-            namespace,
-            group,
-            client,
-            address,
-            servers,
-        }
+        Self { namespace, group, client, address, servers }
     }
 
     fn server(&self, name: &str) -> &Server {
@@ -151,33 +123,24 @@ impl<'a> Application<'a> {
 
     fn kubectl(&self, verb: &str, server: &str, options: &[&str]) {
         let pod = format!("pod/{}-{server}", self.group);
-        self.namespace
-            .kubectl(&[&[verb, &pod], options].concat())
-            .expect(verb);
+        self.namespace.kubectl(&[&[verb, &pod], options].concat()).expect(verb);
     }
 
     fn evict(&self, server: &str) {
         let name = format!("{}-{server}", self.group);
-        let path = format!(
-            "/api/v1/namespaces/{}/pods/{name}/eviction",
-            self.namespace.name
-        );
+        let path = format!("/api/v1/namespaces/{}/pods/{name}/eviction", self.namespace.name);
         let eviction =
             json!({ "apiVersion": "policy/v1", "kind": "Eviction", "metadata": { "name": name } });
         (self.namespace.cluster)
-            .kubectl_with_input(
-                &["create", "--raw", &path, "-f", "-"],
-                &eviction.to_string(),
-            )
+            .kubectl_with_input(&["create", "--raw", &path, "-f", "-"], &eviction.to_string())
             .expect("evicted");
     }
 
     fn is_on_roster(&self, server: &str) -> Result<bool> {
         let list = "list set inet getvpn_pod_roster members_ipv4";
         let listing = processes::run(build_netns_command(&self.client.name, "nft").arg(list))?;
-        let mut addresses = listing
-            .split([' ', ',', '\n', '\t'])
-            .filter_map(|it| it.parse::<IpAddr>().ok());
+        let mut addresses =
+            listing.split([' ', ',', '\n', '\t']).filter_map(|it| it.parse::<IpAddr>().ok());
         Ok(addresses.any(|it| it == self.server(server).address))
     }
 
@@ -193,20 +156,12 @@ impl<'a> Application<'a> {
             panic!("the test cluster uses IPv4");
         };
         let previous = Ipv4Addr::from_bits(address.to_bits() - 1);
-        let runtime = self
-            .namespace
-            .cluster
-            .find_process("containerd", NODES[1])
-            .expect("running");
-        let file = format!(
-            "/proc/{}/root/var/lib/cni/networks/pods/last_reserved_ip.0",
-            runtime.pid
-        );
+        let runtime = self.namespace.cluster.find_process("containerd", NODES[1]).expect("running");
+        let file =
+            format!("/proc/{}/root/var/lib/cni/networks/pods/last_reserved_ip.0", runtime.pid);
         std::fs::write(file, previous.to_string()).expect("the state of the host-local plugin");
         apply_pod(self.namespace, "heir", self.group);
-        let heir = self
-            .namespace
-            .wait_for_pod_ready(&format!("heir-{}", self.group), TIMEOUT);
+        let heir = self.namespace.wait_for_pod_ready(&format!("heir-{}", self.group), TIMEOUT);
         assert_eq!(heir.expect("ready"), address);
         open_streams(&self.client, address.into());
     }
@@ -227,9 +182,7 @@ impl<'a> LostNode<'a> {
 impl Drop for LostNode<'_> {
     fn drop(&mut self) {
         drop(processes::run(
-            self.0
-                .command_on_machine(NODES[1], "nft")
-                .arg("delete table inet lost"),
+            self.0.command_on_machine(NODES[1], "nft").arg("delete table inet lost"),
         ));
     }
 }
@@ -271,29 +224,18 @@ fn remove_servers(all: &[Application<'_>; 3], capture: &ClusterCapture) {
         }
         wait_for_echo(&copy.server("replaced").streams[3]);
         assert!(copy.is_on_roster("relabelled").expect("a roster"));
-        copy.server("relabelled").streams[..3]
-            .iter()
-            .for_each(wait_for_echo);
+        copy.server("relabelled").streams[..3].iter().for_each(wait_for_echo);
     }
     wait_for_control(&SERVERS);
     protected.iter().for_each(Application::reach_new_owner);
 
     let lost = LostNode::new(cluster);
-    all.iter()
-        .for_each(|it| it.kubectl("delete", "lost", &force));
-    protected
-        .iter()
-        .for_each(|it| it.wait_for_departure("lost"));
+    all.iter().for_each(|it| it.kubectl("delete", "lost", &force));
+    protected.iter().for_each(|it| it.wait_for_departure("lost"));
     wait_for_control(&["lost"]);
     drop(lost);
     cluster
-        .kubectl(&[
-            "wait",
-            "nodes",
-            "--all",
-            "--for=condition=Ready",
-            "--timeout=200s",
-        ])
+        .kubectl(&["wait", "nodes", "--all", "--for=condition=Ready", "--timeout=200s"])
         .expect("ready");
     cluster
         .wait_for_rollout(OPERATOR_NAMESPACE, "deployment/getvpn-operator", TIMEOUT)
@@ -314,19 +256,10 @@ mod alone {
             .apply(&group_manifest("wan", 1).replace(&networks, "between: Members"))
             .expect("applied");
         add_node_group_member(&namespace, "");
-        namespace
-            .wait_for_group_ready("wan", TIMEOUT)
-            .expect("key servers");
-        let groups = [
-            group_label_for_node(NODES[0]),
-            group_label_for_node(NODES[1]),
-            "plain",
-        ];
+        namespace.wait_for_group_ready("wan", TIMEOUT).expect("key servers");
+        let groups = [group_label_for_node(NODES[0]), group_label_for_node(NODES[1]), "plain"];
         for group in groups {
-            SERVERS
-                .iter()
-                .chain(&["client"])
-                .for_each(|it| apply_pod(&namespace, group, it));
+            SERVERS.iter().chain(&["client"]).for_each(|it| apply_pod(&namespace, group, it));
         }
         let all = groups.map(|it| Application::connect(&namespace, it));
 
@@ -338,16 +271,10 @@ mod alone {
                 std::thread::sleep(SEND_INTERVAL);
             }
         });
-        let mut readable = capture
-            .finish()
-            .expect("a complete capture")
-            .canary_by_hosts;
+        let mut readable = capture.finish().expect("a complete capture").canary_by_hosts;
         let control =
             readable.extract_if(.., |(from, to), _| [from, to].contains(&&all[2].address));
-        println!(
-            "readable packets of the control: {}",
-            control.map(|it| it.1).sum::<u64>()
-        );
+        println!("readable packets of the control: {}", control.map(|it| it.1).sum::<u64>());
         assert_eq!(readable, [].into());
     }
 }

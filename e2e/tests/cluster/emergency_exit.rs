@@ -143,13 +143,7 @@ impl Endpoint {
 /// Creates the group that `protect` would, but with one key server on the first node.
 fn create_group(cluster: &Cluster) -> Namespace<'_> {
     let namespace = Namespace::new(cluster, GROUP_NAMESPACE).expect("a namespace");
-    let preview = [
-        "protect",
-        "namespace",
-        GROUP_NAMESPACE,
-        GROUP_FLAG,
-        "--dry-run",
-    ];
+    let preview = ["protect", "namespace", GROUP_NAMESPACE, GROUP_FLAG, "--dry-run"];
     let mut list = Plugin::new(&namespace).json(&preview);
     let items = list["items"].as_array_mut().expect("a list");
     items.retain(|it| it["kind"] != "GroupMember");
@@ -168,10 +162,7 @@ fn kubectl(cluster: &Cluster, command: &str) {
 }
 
 fn wait_until_healthy(cluster: &Cluster) {
-    kubectl(
-        cluster,
-        "wait nodes --all --for=condition=Ready --timeout=200s",
-    );
+    kubectl(cluster, "wait nodes --all --for=condition=Ready --timeout=200s");
     for workload in ["daemonset/getvpn-node-agent", OPERATOR] {
         let rollout = cluster.wait_for_rollout(OPERATOR_NAMESPACE, workload, TIMEOUT);
         rollout.expect("ready");
@@ -204,10 +195,9 @@ fn stop_control_plane(cluster: &Cluster) -> Undo<'_> {
     kubectl(cluster, &format!("{scale}=0"));
     let is_gone = || Ok(cluster.operator_pods()?.is_empty().then_some(()));
     Cluster::wait_for("the operator to stop", TIMEOUT, is_gone).expect("stopped");
-    for command in [
-        "scale statefulsets --all --replicas=0",
-        "wait pods --all --for=delete --timeout=200s",
-    ] {
+    for command in
+        ["scale statefulsets --all --replicas=0", "wait pods --all --for=delete --timeout=200s"]
+    {
         kubectl(cluster, &format!("-n {GROUP_NAMESPACE} {command}"));
     }
     restore
@@ -338,10 +328,7 @@ mod alone {
         let uncordon = Undo(cluster, format!("uncordon {}", NODES[1]));
         for pods in ["app=api", "app.kubernetes.io/component=operator"] {
             let options = "--delete-emptydir-data --timeout=200s";
-            kubectl(
-                cluster,
-                &format!("drain {} --pod-selector={pods} {options}", NODES[1]),
-            );
+            kubectl(cluster, &format!("drain {} --pod-selector={pods} {options}", NODES[1]));
         }
         drop(uncordon);
         let api = back.serve("api");

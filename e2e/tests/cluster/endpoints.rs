@@ -33,13 +33,9 @@ fn sample_responders(client: &EchoPod, service: IpAddr) -> BTreeSet<u8> {
         let sockets = [(); FLOWS].map(|()| UdpSocket::bind("0.0.0.0:0").expect("a socket"));
         let mut responders = BTreeSet::new();
         for socket in sockets {
-            socket
-                .set_read_timeout(Some(Duration::from_millis(300)))
-                .expect("set");
+            socket.set_read_timeout(Some(Duration::from_millis(300))).expect("set");
             let mut number = [0];
-            let sent = socket
-                .connect((service, PORT))
-                .and_then(|()| socket.send(b"?"));
+            let sent = socket.connect((service, PORT)).and_then(|()| socket.send(b"?"));
             if sent.and_then(|_| socket.recv(&mut number)).is_err() {
                 break;
             }
@@ -108,10 +104,7 @@ fn a_member_chooses_the_same_endpoints_as_kube_proxy() {
         (&inside, "b", 1),
         (&inside, "c", 1),
     ]);
-    servers
-        .iter()
-        .zip(0..)
-        .for_each(|(pod, number)| serve(pod, number));
+    servers.iter().zip(0..).for_each(|(pod, number)| serve(pod, number));
     group.expect("protect", &[&inside], &[], (0, "is encrypted"));
     let node = cluster.json(&["node", NODES[0]]).expect("a node");
     let zone = node["metadata"]["labels"]["topology.kubernetes.io/zone"].as_str();
@@ -120,9 +113,7 @@ fn a_member_chooses_the_same_endpoints_as_kube_proxy() {
         Vec::from_iter((0..SERVICES).flat_map(|it| generate(it, &located, zone.unwrap_or("none"))));
     let list = json!({ "apiVersion": "v1", "kind": "List", "items": items });
     inside.apply(&list.to_string()).expect("applied");
-    let services = cluster
-        .items(&["-n", &inside.name, "services"])
-        .expect("listed");
+    let services = cluster.items(&["-n", &inside.name, "services"]).expect("listed");
 
     let outcomes = Cluster::wait_for("both clients to agree", TIMEOUT, || {
         let mut outcomes = BTreeSet::new();
@@ -140,8 +131,5 @@ fn a_member_chooses_the_same_endpoints_as_kube_proxy() {
         anyhow::ensure!(outcomes.len() >= 7, "only {outcomes:?}");
         Ok(Some(outcomes))
     });
-    println!(
-        "{SERVICES} Services agree: {:?}",
-        outcomes.expect("the same endpoints")
-    );
+    println!("{SERVICES} Services agree: {:?}", outcomes.expect("the same endpoints"));
 }

@@ -80,9 +80,7 @@ fn write_edge_kubeconfig(namespace: &Namespace<'_>, directory: &Path) -> PathBuf
         .kubectl(&["config", "view", "--minify", "--flatten", "-o", "json"])
         .expect("the administrator's kubeconfig");
     let mut config: Value = serde_json::from_str(&config).expect("JSON");
-    let token = namespace
-        .kubectl(&["create", "token", "edge"])
-        .expect("a token");
+    let token = namespace.kubectl(&["create", "token", "edge"]).expect("a token");
     config["users"][0]["user"] = json!({ "token": token.trim() });
     let path = directory.join("kubeconfig");
     fs::write(&path, config.to_string()).expect("written");
@@ -99,22 +97,12 @@ pub(crate) fn start(namespace: &Namespace<'_>, files: &Path) {
     let configuration = Plugin::new(namespace).run_until_ok(&["member", "config", "edge"]);
     fs::write(files.join("gm.yaml"), configuration).expect("written");
     let from = format!("--from-file={}", files.display());
-    namespace
-        .kubectl(&["create", "secret", "generic", "edge-files", &from])
-        .expect("created");
+    namespace.kubectl(&["create", "secret", "generic", "edge-files", &from]).expect("created");
     namespace.apply(&gateway_pod()).expect("applied");
     Cluster::wait_for("the gateway to register", TIMEOUT, || {
-        let command = [
-            "/gm-sidecar",
-            "status",
-            "--config",
-            "/etc/getvpn/gm.yaml",
-            "--output",
-            "json",
-        ];
-        let state = namespace
-            .cluster
-            .exec(&namespace.name, "machine", "member", &command)?;
+        let command =
+            ["/gm-sidecar", "status", "--config", "/etc/getvpn/gm.yaml", "--output", "json"];
+        let state = namespace.cluster.exec(&namespace.name, "machine", "member", &command)?;
         let state: Value = serde_json::from_str(&state)?;
         if state["groups"][0]["registered"] == true {
             return Ok(Some(()));
@@ -141,20 +129,13 @@ fn gateway_obtains_and_renews_certificate_with_own_account_and_registers() {
         "subjects": [{ "kind": "ServiceAccount", "name": "edge", "namespace": namespace.name }],
     });
     namespace.apply(&binding.to_string()).expect("applied");
-    namespace
-        .wait_for_group_ready("wan", TIMEOUT)
-        .expect("key servers");
+    namespace.wait_for_group_ready("wan", TIMEOUT).expect("key servers");
 
-    let (home, files) = (
-        tempfile::tempdir().expect("a directory"),
-        tempfile::tempdir().expect("a directory"),
-    );
+    let (home, files) =
+        (tempfile::tempdir().expect("a directory"), tempfile::tempdir().expect("a directory"));
     let cert_dir = files.path().display().to_string();
     let certify = |plugin: &Plugin<'_>, member: &str| {
-        plugin.run(
-            &["member", "certificate", member, "--directory", &cert_dir],
-            None,
-        )
+        plugin.run(&["member", "certificate", member, "--directory", &cert_dir], None)
     };
     let administrator = Plugin::new(&namespace);
     let edge = Plugin::with_kubeconfig(&namespace, write_edge_kubeconfig(&namespace, home.path()));
@@ -164,14 +145,8 @@ fn gateway_obtains_and_renews_certificate_with_own_account_and_registers() {
     let (code, stdout, stderr) = certify(&edge, "edge");
     assert_eq!(code, 0, "{stderr}");
     let identity = format!("edge.{}.member.getvpn", namespace.name);
-    assert!(
-        stdout.contains(&identity) && stdout.contains("renew"),
-        "{stdout}"
-    );
-    let (key, chain) = (
-        read(files.path(), "member.key"),
-        read(files.path(), "chain.pem"),
-    );
+    assert!(stdout.contains(&identity) && stdout.contains("renew"), "{stdout}");
+    let (key, chain) = (read(files.path(), "member.key"), read(files.path(), "chain.pem"));
     let mode = fs::metadata(files.path().join("member.key")).expect("the key file exists");
     assert_eq!(mode.permissions().mode() & 0o777, 0o600);
     let (code, _, stderr) = certify(&edge, "edge");

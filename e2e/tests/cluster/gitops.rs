@@ -28,35 +28,17 @@ fn dry_run(namespace: &Namespace<'_>, flag: &str) -> String {
 
 /// Applies `files`, and returns what the objects' owners can change.
 fn apply(cluster: &Cluster, files: &str) -> Vec<Value> {
-    let arguments = [
-        "apply",
-        "--server-side",
-        "--force-conflicts",
-        "-f",
-        "-",
-        "-o",
-        "json",
-    ];
-    let applied = cluster
-        .kubectl_with_input(&arguments, files)
-        .expect("applied");
+    let arguments = ["apply", "--server-side", "--force-conflicts", "-f", "-", "-o", "json"];
+    let applied = cluster.kubectl_with_input(&arguments, files).expect("applied");
     let applied: Value = serde_json::from_str(&applied).expect("JSON");
     let items = applied["items"].as_array().expect("items").iter();
     items
-        .map(|it| {
-            json!([
-                it["metadata"]["generation"],
-                it["metadata"]["labels"],
-                it["spec"]
-            ])
-        })
+        .map(|it| json!([it["metadata"]["generation"], it["metadata"]["labels"], it["spec"]]))
         .collect()
 }
 
 fn clean_up(cluster: &Cluster) {
-    delete_test_namespaces(cluster)
-        .and_then(|()| delete_default_group(cluster))
-        .expect("deleted");
+    delete_test_namespaces(cluster).and_then(|()| delete_default_group(cluster)).expect("deleted");
 }
 
 fn start_load(client: &EchoPod, server: &EchoPod) -> Load {
@@ -74,9 +56,7 @@ fn count_members(namespace: &Namespace<'_>) -> usize {
 /// Waits for `Ready`, which must not come before all `pods` encrypt.
 fn wait_until_protected(namespace: &Namespace<'_>, pods: usize) {
     wait_for_condition(namespace, "groupmember/protected", "Ready", "healthy");
-    let status = &namespace
-        .json(&["groupmember/protected"])
-        .expect("a GroupMember")["status"];
+    let status = &namespace.json(&["groupmember/protected"]).expect("a GroupMember")["status"];
     assert_eq!(status["pods"]["summary"], format!("{pods}/{pods}"));
     assert_eq!(status["migration"]["step"], "Bidirectional");
 }
@@ -106,12 +86,7 @@ mod alone {
                 "Migrated",
                 "members are at Bidirectional",
             );
-            wait_for_condition(
-                namespace,
-                "groupmember/protected",
-                "Registered",
-                "AllRegistered",
-            );
+            wait_for_condition(namespace, "groupmember/protected", "Registered", "AllRegistered");
         };
 
         let files = dry_run(&first, "--hold-seconds=1");
@@ -160,9 +135,7 @@ mod alone {
         let revert = |flag: &str| {
             let selector = "--selector=app.kubernetes.io/created-by";
             let arguments = ["delete", "--timeout=200s", flag, selector, "-f", "-"];
-            cluster
-                .kubectl_with_input(&arguments, &to_list(&printed))
-                .expect("deleted");
+            cluster.kubectl_with_input(&arguments, &to_list(&printed)).expect("deleted");
             assert_eq!(count_members(&namespace), 0);
         };
 
@@ -216,32 +189,17 @@ mod alone {
         let chart = tempfile::tempdir().expect("a directory");
         std::fs::create_dir(chart.path().join("templates")).expect("created");
         for (file, text) in [
-            (
-                "Chart.yaml",
-                "{ apiVersion: v2, name: shop, version: 1.0.0 }".to_owned(),
-            ),
+            ("Chart.yaml", "{ apiVersion: v2, name: shop, version: 1.0.0 }".to_owned()),
             ("templates/pod.yaml", pod.to_string()),
-            (
-                "templates/protect.yaml",
-                dry_run(&namespace, "--hold-seconds=1"),
-            ),
+            ("templates/protect.yaml", dry_run(&namespace, "--hold-seconds=1")),
         ] {
             std::fs::write(chart.path().join(file), text).expect("written");
         }
 
         let chart = chart.path().display().to_string();
         // Test namespaces have a `managed-by` label of their own.
-        helm(
-            &cluster,
-            &[
-                "install",
-                "shop",
-                &chart,
-                "--take-ownership",
-                "--force-conflicts",
-            ],
-        )
-        .expect("installed");
+        helm(&cluster, &["install", "shop", &chart, "--take-ownership", "--force-conflicts"])
+            .expect("installed");
         // Helm has created the pod before the GroupMember.
         let pod = namespace.json(&["pod", "released"]).expect("a pod");
         assert!(pod["spec"]["readinessGates"].is_array(), "{pod}");
@@ -277,18 +235,13 @@ mod alone {
             withdraw,
         ];
         let warning = group.home.kubectl(&patch).expect_err("a warning");
-        assert!(
-            format!("{warning:#}").contains("evicted at once"),
-            "{warning:#}"
-        );
+        assert!(format!("{warning:#}").contains("evicted at once"), "{warning:#}");
 
         let keep = r#"{ "metadata": { "finalizers": null }, "spec": { "onDeletion": null } }"#;
         namespace
             .kubectl(&["patch", "groupmember/protected", "--type=merge", "-p", keep])
             .expect("patched");
-        namespace
-            .kubectl(&["delete", "groupmember/protected"])
-            .expect("deleted");
+        namespace.kubectl(&["delete", "groupmember/protected"]).expect("deleted");
         assert_eq!(count_members(&namespace), 2);
         load.check("left behind");
         group.expect("unprotect", &[&namespace], &[], (0, ""));
@@ -332,9 +285,7 @@ mod alone {
     fn the_example_is_what_the_command_prints() {
         let cluster = Cluster::connect().expect("a cluster");
         let namespace = Namespace::new(&cluster, "payments").expect("a namespace");
-        cluster
-            .kubectl(&["apply", "--dry-run=server", "-k", EXAMPLE])
-            .expect("a valid example");
+        cluster.kubectl(&["apply", "--dry-run=server", "-k", EXAMPLE]).expect("a valid example");
         let printed = dry_run(&namespace, &format!("--group={OPERATOR_NAMESPACE}/apps"));
         let mut printed = json!(serde_saphyr::from_multiple::<Value>(&printed).expect("YAML"));
         let example =

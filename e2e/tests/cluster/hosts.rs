@@ -43,12 +43,7 @@ pub(crate) fn expose_operator(cluster: &Cluster) {
             "-n",
             OPERATOR_NAMESPACE,
         ])
-        .args([
-            "--reuse-values",
-            "--set",
-            "external.service.type=NodePort",
-            "--wait",
-        ]);
+        .args(["--reuse-values", "--set", "external.service.type=NodePort", "--wait"]);
     processes::run(&mut helm).expect("upgraded");
 }
 
@@ -146,10 +141,7 @@ impl Scenario<'_> {
         }
         let capture = self.capture();
         load.check("joined");
-        for (machine, copy) in [&self.db, &self.office]
-            .into_iter()
-            .zip(self.fixture.copies())
-        {
+        for (machine, copy) in [&self.db, &self.office].into_iter().zip(self.fixture.copies()) {
             load::request(&load::connect(&machine.network.name, copy.service).expect("a Service"))
                 .expect("a response");
         }
@@ -174,12 +166,10 @@ impl Scenario<'_> {
             size: 200,
         })
         .expect("traffic");
-        self.db
-            .sh("cd /var/lib; mkdir backup; cp getvpn-host/{token,member.key,pair.key} backup");
+        self.db.sh("cd /var/lib; mkdir backup; cp getvpn-host/{token,member.key,pair.key} backup");
         for _ in 0..3 {
             self.db.sh(&format!("cp {CERTIFICATE} /var/lib/old"));
-            self.db
-                .wait_until(&format!("! cmp {CERTIFICATE} /var/lib/old"));
+            self.db.wait_until(&format!("! cmp {CERTIFICATE} /var/lib/old"));
         }
         traffic.wait_for_packets(100).expect("packets");
         assert_eq!(traffic.stop().expect("a report").lost(), 0);
@@ -200,8 +190,7 @@ impl Scenario<'_> {
     fn boot_after_expiry(&self) {
         let capture = self.capture();
         self.db.power_off();
-        self.db
-            .wait_until(&format!("! openssl x509 -checkend 0 -in {CERTIFICATE}"));
+        self.db.wait_until(&format!("! openssl x509 -checkend 0 -in {CERTIFICATE}"));
         self.wait_for_status("db", "HostUnreachable");
         self.patch("db", &json!({ "host": { "certificateSeconds": 3600 } }));
         println!(
@@ -238,8 +227,7 @@ impl Scenario<'_> {
         self.patch("db", &json!({ "interfaces": ["ens3"], "bypass": [{ "name": "backup", "protocol": "TCP", "sourcePorts": ["8873"] }] }));
         self.db.wait_until("gm-sidecar status | grep 8873");
         self.patch("db", &json!({ "sidecar": { "mtuBytes": 1300 } }));
-        self.db
-            .wait_until("ip link show getvpn0 | grep 'mtu 12' && gm-sidecar probe ready");
+        self.db.wait_until("ip link show getvpn0 | grep 'mtu 12' && gm-sidecar probe ready");
     }
 
     fn bind_each_token_once(&self) {
@@ -270,15 +258,11 @@ impl Scenario<'_> {
         let replicas = cluster.operator_pods().expect("listed");
         let results = std::thread::scope(|scope| {
             let threads = [0, 1].map(|index| {
-                let (racer, mut token) = (
-                    &racers[index],
-                    serde_json::from_str::<Value>(&token).expect("JSON"),
-                );
+                let (racer, mut token) =
+                    (&racers[index], serde_json::from_str::<Value>(&token).expect("JSON"));
                 token["operator"] = json!([format!(
                     "{}:10252",
-                    replicas[index]["status"]["podIP"]
-                        .as_str()
-                        .expect("an address")
+                    replicas[index]["status"]["podIP"].as_str().expect("an address")
                 )]);
                 scope.spawn(move || join(racer, &token.to_string()))
             });
@@ -295,23 +279,11 @@ impl Scenario<'_> {
         let (namespace, capture) = (&self.fixture.namespace, self.capture());
         self.db.power_off();
         let names = Vec::from_iter((0..10).map(|it| format!("new-{it}")));
-        let pods = names.iter().map(|it| {
-            member_pod(
-                it,
-                "on-nodes",
-                NODES[0],
-                &["probe", "tcp-serve", "8081"],
-                "",
-            )
-        });
-        namespace
-            .apply(&Vec::from_iter(pods).join("---\n"))
-            .expect("applied");
-        let pods = Vec::from_iter(
-            names
-                .into_iter()
-                .map(|it| Pod::attach(namespace, it, NODES[0])),
-        );
+        let pods = names
+            .iter()
+            .map(|it| member_pod(it, "on-nodes", NODES[0], &["probe", "tcp-serve", "8081"], ""));
+        namespace.apply(&Vec::from_iter(pods).join("---\n")).expect("applied");
+        let pods = Vec::from_iter(names.into_iter().map(|it| Pod::attach(namespace, it, NODES[0])));
         capture.add_members(pods.iter().map(|it| it.address.ip()));
         self.wait_for_status("db", "HostUnreachable");
         // Hellos would tell the host about the new pods.
@@ -337,26 +309,15 @@ impl Scenario<'_> {
             self.run(&format!("member remove {name} --timeout 150s"));
             machine
                 .wait_until("test ! -e /var/lib/getvpn-host && ! nft list table inet getvpn_host");
-            assert!(
-                self.run("members --evicted")
-                    .contains(&format!("FQDN:{name}."))
-            );
+            assert!(self.run("members --evicted").contains(&format!("FQDN:{name}.")));
         }
         load.check("removed");
         assert!(
-            !self
-                .fixture
-                .system(&["get", "secrets"])
-                .expect("listed")
-                .contains("host.e2e-hosts")
+            !self.fixture.system(&["get", "secrets"]).expect("listed").contains("host.e2e-hosts")
         );
         for node in *NODES {
-            run_on(
-                self.fixture.namespace.cluster,
-                node,
-                "! nft list tables | grep getvpn_hosts",
-            )
-            .expect("no table");
+            run_on(self.fixture.namespace.cluster, node, "! nft list tables | grep getvpn_hosts")
+                .expect("no table");
         }
     }
 
@@ -365,16 +326,13 @@ impl Scenario<'_> {
         let connection = load::connect(&self.fixture.on_node.client.network.name, self.db.address)
             .expect("connected");
         let token = self.run("member add db --address 10.100.0.40");
-        self.db
-            .ssh("gm-sidecar join --timeout 1", &token)
-            .expect_err("not ready");
+        self.db.ssh("gm-sidecar join --timeout 1", &token).expect_err("not ready");
         self.wait_for_status("db", &format!("10.100.0.40:{PORT}"));
         load::request(&connection).expect("still open");
         drop(connection);
         self.wait_for_status("db", "\"step\":\"InboundOptional\"");
         self.run("member remove db --now");
-        self.db
-            .wait_until("tail -n 5 /var/lib/log | grep HostRemoved");
+        self.db.wait_until("tail -n 5 /var/lib/log | grep HostRemoved");
         self.db.sh(
             "nft list table inet getvpn_host; gm-sidecar leave; ! nft list table inet getvpn_host",
         );
@@ -397,20 +355,16 @@ mod alone {
             "e2e-vm",
             "--ignore-not-found",
         ];
-        let (_group, _masquerade) = (
-            OnDrop::new(|| drop(cluster.kubectl(&delete))),
-            masquerade(&cluster),
-        );
+        let (_group, _masquerade) =
+            (OnDrop::new(|| drop(cluster.kubectl(&delete))), masquerade(&cluster));
         let namespace = Namespace::new(&cluster, "e2e-vm").expect("a namespace");
         let manifest = member_pod("web", "shop", NODES[0], &["probe", "tcp-serve", "8081"], "");
         Cluster::wait_for("the pod to be admitted", TIMEOUT, || {
             namespace.apply(&manifest).map(Some)
         })
         .expect("admitted");
-        let (web, plugin) = (
-            Pod::attach(&namespace, "web".to_owned(), NODES[0]),
-            Plugin::new(&namespace),
-        );
+        let (web, plugin) =
+            (Pod::attach(&namespace, "web".to_owned(), NODES[0]), Plugin::new(&namespace));
         run(
             &plugin,
             "protect namespace e2e-vm --group getvpn-system/e2e-vm --hold-seconds 1 --keying pairs",
@@ -440,18 +394,12 @@ mod alone {
         assert!(run(&plugin, "members").contains("FQDN:e2e-vm."));
         assert!(run(&plugin, "connectivity-test").contains("host e2e-vm"));
 
-        run(
-            &plugin,
-            "protect namespace e2e-vm --group getvpn-system/e2e-vm --announce-flows",
-        );
+        run(&plugin, "protect namespace e2e-vm --group getvpn-system/e2e-vm --announce-flows");
         let capture = ClusterCapture::start(&cluster, &*NODES).expect("a capture");
         capture.add_members([web.address.ip(), vm.address.ip()]);
         load.check("announced");
         let counts = capture.finish().expect("a complete capture");
-        assert!(
-            counts.announcements > 0 && counts.plaintext == 0,
-            "{counts:?}"
-        );
+        assert!(counts.announcements > 0 && counts.plaintext == 0, "{counts:?}");
         let reaches_pod = || {
             let to = (web.address.ip(), 8081).into();
             let connect = || Ok(TcpStream::connect_timeout(&to, Duration::from_secs(3)));
@@ -459,10 +407,8 @@ mod alone {
         };
         let reaches_host = || web.request_within(vm.address, Duration::from_secs(3));
         assert!(reaches_pod().is_ok() && reaches_host().is_ok());
-        let rule = format!(
-            "tcp dport 8081 drop\nip daddr {} tcp dport {PORT} drop",
-            vm.address.ip()
-        );
+        let rule =
+            format!("tcp dport 8081 drop\nip daddr {} tcp dport {PORT} drop", vm.address.ip());
         let filter = NodeFilter::new(&cluster, "e2e_announced", &rule);
         assert!(reaches_pod().is_err() && reaches_host().is_err());
         drop(filter);

@@ -17,16 +17,7 @@ const TIMEOUT: Duration = Duration::from_secs(400);
 fn dry_run_create(cluster: &Cluster, namespace: &str, pod: &str) -> Result<Value, String> {
     cluster
         .kubectl_with_input(
-            &[
-                "-n",
-                namespace,
-                "create",
-                "--dry-run=server",
-                "-o",
-                "json",
-                "-f",
-                "-",
-            ],
+            &["-n", namespace, "create", "--dry-run=server", "-o", "json", "-f", "-"],
             pod,
         )
         .map_err(|error| format!("{error:#}"))
@@ -52,35 +43,18 @@ fn injection_is_deterministic_and_skips_unselected_pods() {
     let first = dry_run_create(&cluster, &namespace.name, &selected).expect("injected");
     assert_eq!(first["spec"]["initContainers"][0]["name"], "getvpn");
     let second = dry_run_create(&cluster, &namespace.name, &selected).expect("injected");
-    assert_eq!(
-        without_volatile_metadata(first.clone()),
-        without_volatile_metadata(second)
-    );
+    assert_eq!(without_volatile_metadata(first.clone()), without_volatile_metadata(second));
     // An already injected pod is left unchanged.
     let mut injected_pod = first.clone();
-    for field in [
-        "creationTimestamp",
-        "uid",
-        "managedFields",
-        "resourceVersion",
-    ] {
-        injected_pod["metadata"]
-            .as_object_mut()
-            .expect("an object")
-            .remove(field);
+    for field in ["creationTimestamp", "uid", "managedFields", "resourceVersion"] {
+        injected_pod["metadata"].as_object_mut().expect("an object").remove(field);
     }
     injected_pod["status"] = json!({});
     let resubmitted =
         dry_run_create(&cluster, &namespace.name, &injected_pod.to_string()).expect("accepted");
-    assert_eq!(
-        resubmitted["spec"]["initContainers"],
-        first["spec"]["initContainers"]
-    );
+    assert_eq!(resubmitted["spec"]["initContainers"], first["spec"]["initContainers"]);
     let context = &first["spec"]["initContainers"][0]["securityContext"];
-    assert_eq!(
-        context["capabilities"],
-        json!({"add": ["NET_ADMIN"], "drop": ["ALL"]})
-    );
+    assert_eq!(context["capabilities"], json!({"add": ["NET_ADMIN"], "drop": ["ALL"]}));
     assert_eq!(context["readOnlyRootFilesystem"], true);
 
     let other = selected.replace("part-of: wan", "part-of: other");
@@ -107,10 +81,7 @@ fn injection_is_deterministic_and_skips_unselected_pods() {
     namespace.apply(&on_host).expect("accepted");
     Cluster::wait_for("the condition and the Event", TIMEOUT, || {
         let object = namespace.json(&["groupmember", "wan"])?;
-        let mut conditions = object["status"]["conditions"]
-            .as_array()
-            .into_iter()
-            .flatten();
+        let mut conditions = object["status"]["conditions"].as_array().into_iter().flatten();
         let reported = conditions.any(|condition| {
             condition["type"] == "InjectionAllowed" && condition["reason"] == "HostNetwork"
         });
@@ -177,21 +148,12 @@ fn create_user_certificate_secret(namespace: &Namespace<'_>, secret: &str) {
     let [chain, key, trust] =
         ["tls.crt", "tls.key", "ca.crt"].map(|file| directory.path().join(file));
     let ca = Ca::for_lab("authority of the user").expect("a CA");
-    let subject = Subject::in_lab(
-        "key servers",
-        &[&format!("wan-ks.{}.keyserver.getvpn", namespace.name)],
-    );
-    ca.issue_to_files(&subject, &chain, &key)
-        .expect("a certificate");
+    let subject =
+        Subject::in_lab("key servers", &[&format!("wan-ks.{}.keyserver.getvpn", namespace.name)]);
+    ca.issue_to_files(&subject, &chain, &key).expect("a certificate");
     std::fs::write(&trust, ca.certificate.to_pem()).expect("written");
     let files = [chain, key, trust].map(|file| format!("--from-file={}", file.display()));
-    let mut arguments = vec![
-        "create",
-        "secret",
-        "generic",
-        secret,
-        "--type=kubernetes.io/tls",
-    ];
+    let mut arguments = vec!["create", "secret", "generic", secret, "--type=kubernetes.io/tls"];
     arguments.extend(files.iter().map(String::as_str));
     namespace.kubectl(&arguments).expect("a Secret");
 }
@@ -217,27 +179,15 @@ fn only_selected_pod_gets_certificate_and_only_for_its_own_name() {
     let group = group.replace("identity: Hostname", subjects);
     assert!(group.contains(subjects), "{group}");
     namespace.apply(&group).expect("applied");
+    namespace.wait_for_group_ready("wan", TIMEOUT).expect("key servers");
     namespace
-        .wait_for_group_ready("wan", TIMEOUT)
-        .expect("key servers");
-    namespace
-        .apply(&member_pod(
-            "chosen",
-            "wan",
-            NODES[0],
-            &["sleep", "86400"],
-            "",
-        ))
+        .apply(&member_pod("chosen", "wan", NODES[0], &["sleep", "86400"], ""))
         .expect("applied");
     let other = member_pod("other", "wan", NODES[0], &["sleep", "86400"], "")
         .replace("part-of: wan", "part-of: other");
     namespace.apply(&other).expect("applied");
-    namespace
-        .wait_for_pod_ready("chosen", TIMEOUT)
-        .expect("ready");
-    namespace
-        .wait_for_pod_ready("other", TIMEOUT)
-        .expect("ready");
+    namespace.wait_for_pod_ready("chosen", TIMEOUT).expect("ready");
+    namespace.wait_for_pod_ready("other", TIMEOUT).expect("ready");
     let token = |pod: &str, audience: &str| {
         namespace
             .kubectl(&[
@@ -257,48 +207,25 @@ fn only_selected_pod_gets_certificate_and_only_for_its_own_name() {
         let parameters =
             rcgen::CertificateParams::new(vec![format!("{name}.{}.member.getvpn", namespace.name)])
                 .expect("parameters");
-        let pem = parameters
-            .serialize_request(&key)
-            .expect("a request")
-            .pem()
-            .expect("PEM");
+        let pem = parameters.serialize_request(&key).expect("a request").pem().expect("PEM");
         json!({ "version": "0.1.0", "certificateRequest": pem }).to_string()
     };
     let enrolment_audience = "getvpn.dev/enrolment";
 
-    let (code, response) = enrol(
-        &cluster,
-        &token("chosen", enrolment_audience),
-        &[],
-        &request("chosen"),
-    );
+    let (code, response) =
+        enrol(&cluster, &token("chosen", enrolment_audience), &[], &request("chosen"));
     assert_eq!(code, 200, "{response}");
     assert!(response.contains("BEGIN CERTIFICATE"), "{response}");
     for (token, body, expected, reason) in [
-        (
-            token("chosen", enrolment_audience),
-            request("other"),
-            403,
-            "CertificateRequest",
-        ),
-        (
-            token("other", enrolment_audience),
-            request("other"),
-            403,
-            "NotSelected",
-        ),
+        (token("chosen", enrolment_audience), request("other"), 403, "CertificateRequest"),
+        (token("other", enrolment_audience), request("other"), 403, "NotSelected"),
         (
             token("chosen", "https://kubernetes.default.svc"),
             request("chosen"),
             401,
             "TokenRejected",
         ),
-        (
-            "nonsense".to_owned(),
-            request("chosen"),
-            401,
-            "TokenRejected",
-        ),
+        ("nonsense".to_owned(), request("chosen"), 401, "TokenRejected"),
         (
             namespace
                 .kubectl(&[
@@ -321,36 +248,18 @@ fn only_selected_pod_gets_certificate_and_only_for_its_own_name() {
     }
     // A pod without a sidecar cannot enrol, even if it has the selected label or is protected by
     // the node agent.
-    let label = [
-        "label",
-        "--overwrite",
-        "pod",
-        "other",
-        "app.kubernetes.io/part-of=wan",
-    ];
+    let label = ["label", "--overwrite", "pod", "other", "app.kubernetes.io/part-of=wan"];
     namespace.kubectl(&label).expect("labelled");
     add_node_group_member(&namespace, "");
     let on_node = member_pod("on-node", "on-nodes", NODES[1], &["sleep", "86400"], "");
     namespace.apply(&on_node).expect("applied");
-    namespace
-        .wait_for_pod_ready("on-node", TIMEOUT)
-        .expect("ready");
+    namespace.wait_for_pod_ready("on-node", TIMEOUT).expect("ready");
     for (pod, reason) in [("on-node", "NotItsNode"), ("other", "NotSelected")] {
-        let (code, response) = enrol(
-            &cluster,
-            &token(pod, enrolment_audience),
-            &[],
-            &request(pod),
-        );
-        assert!(
-            code == 403 && response.contains(reason),
-            "{pod}: {code}: {response}"
-        );
+        let (code, response) = enrol(&cluster, &token(pod, enrolment_audience), &[], &request(pod));
+        assert!(code == 403 && response.contains(reason), "{pod}: {code}: {response}");
     }
     let stale_token = token("chosen", enrolment_audience);
-    namespace
-        .kubectl(&["delete", "pod", "chosen", "--timeout=300s"])
-        .expect("deleted");
+    namespace.kubectl(&["delete", "pod", "chosen", "--timeout=300s"]).expect("deleted");
     // The API server's pod cache lags behind the deletion, so poll.
     Cluster::wait_for("the deleted pod's token to be rejected", TIMEOUT, || {
         let (code, response) = enrol(&cluster, &stale_token, &[], &request("chosen"));
@@ -382,9 +291,6 @@ mod alone {
             drop(dry_run_create(&cluster, &namespace.name, &pod));
         }
         let after = totals();
-        assert!(
-            after[0] >= before[0] + 10.0 && after[1] > before[1],
-            "{before:?} {after:?}"
-        );
+        assert!(after[0] >= before[0] + 10.0 && after[1] > before[1], "{before:?} {after:?}");
     }
 }

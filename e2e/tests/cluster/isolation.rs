@@ -20,10 +20,8 @@ use crate::injection::enrol;
 use crate::outages::fixture::{Fixture, Pod, TIMEOUT};
 use crate::shared_group::wait_for_condition;
 
-const AGENT_TOKENS: [&str; 2] = [
-    "/run/getvpn/enrolment/token",
-    "/var/run/secrets/kubernetes.io/serviceaccount/token",
-];
+const AGENT_TOKENS: [&str; 2] =
+    ["/run/getvpn/enrolment/token", "/var/run/secrets/kubernetes.io/serviceaccount/token"];
 
 /// Returns the first value of a line in `/proc/PID/status`.
 fn read_status(pid: i32, field: &str) -> String {
@@ -57,10 +55,7 @@ fn check_processes(fixture: &Fixture<'_>) {
         assert_eq!([agent, first].map(is_visible), [true, false], "{path}");
     }
     let mounts = fs::read_to_string(format!("/proc/{first}/mountinfo")).expect("mounts");
-    assert!(
-        !mounts.contains(" /host/") && !mounts.contains("/run/netns"),
-        "{mounts}"
-    );
+    assert!(!mounts.contains(" /host/") && !mounts.contains("/run/netns"), "{mounts}");
 }
 
 /// Makes the member itself open files. It serves its rotated log to its pod, also through a link.
@@ -70,9 +65,7 @@ fn check_files(fixture: &Fixture<'_>) {
     let can_read = |path: &str, content: &str| {
         let _ = fs::remove_file(&link);
         std::os::unix::fs::symlink(path, &link).expect("a link");
-        own.get_from_member(LOG_PATH)
-            .expect("a log")
-            .contains(content)
+        own.get_from_member(LOG_PATH).expect("a log").contains(content)
     };
     let directory = fs::read_link(format!("/proc/{}/cwd", other.member_pid())).expect("a path");
     let name = directory.file_name().expect("a sandbox ID").display();
@@ -102,10 +95,7 @@ fn find_name(fixture: &Fixture<'_>, pod: &Pod) -> PodName {
     PodName {
         namespace: fixture.namespace.name.clone(),
         name: pod.name.clone(),
-        uid: object["metadata"]["uid"]
-            .as_str()
-            .expect("a UID")
-            .to_owned(),
+        uid: object["metadata"]["uid"].as_str().expect("a UID").to_owned(),
     }
 }
 
@@ -159,14 +149,7 @@ fn check_calls(fixture: &Fixture<'_>) {
 fn check_agent_token(fixture: &Fixture<'_>) {
     let cluster = fixture.namespace.cluster;
     let on_node = format!("--field-selector=spec.nodeName={}", NODES[0]);
-    let agents = [
-        "-n",
-        OPERATOR_NAMESPACE,
-        "pods",
-        "-l",
-        "getvpn.dev/role=node-agent",
-        &on_node,
-    ];
+    let agents = ["-n", OPERATOR_NAMESPACE, "pods", "-l", "getvpn.dev/role=node-agent", &on_node];
     let agent = &cluster.items(&agents).expect("agents")[0]["metadata"]["name"];
     let token = fixture.system(&[
         "create",
@@ -180,20 +163,10 @@ fn check_agent_token(fixture: &Fixture<'_>) {
     let status = |pod: &Pod| {
         let pod = find_name(fixture, pod);
         let body = build_enrol_request(&pod).to_string();
-        enrol(
-            cluster,
-            token.trim(),
-            &[&format!("{FOR_POD}: {pod}")],
-            &body,
-        )
-        .0
+        enrol(cluster, token.trim(), &[&format!("{FOR_POD}: {pod}")], &body).0
     };
     let [_, with_sidecars] = fixture.copies();
-    let pods = [
-        &fixture.on_node.client,
-        &fixture.on_node.servers[0],
-        &with_sidecars.client,
-    ];
+    let pods = [&fixture.on_node.client, &fixture.on_node.servers[0], &with_sidecars.client];
     assert_eq!(pods.map(status), [200, 403, 403]);
 }
 

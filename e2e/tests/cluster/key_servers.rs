@@ -58,12 +58,7 @@ fn is_ready(pod: &Value) -> bool {
 
 fn scale(namespace: &Namespace<'_>, replicas: usize) -> Duration {
     namespace
-        .kubectl(&[
-            "scale",
-            "getvpngroup",
-            "wan",
-            &format!("--replicas={replicas}"),
-        ])
+        .kubectl(&["scale", "getvpngroup", "wan", &format!("--replicas={replicas}")])
         .expect("scaled");
     wait_until_settled(namespace, replicas)
 }
@@ -72,10 +67,7 @@ fn scale(namespace: &Namespace<'_>, replicas: usize) -> Duration {
 fn assert_rejected_expansion_blocks_nothing(namespace: &Namespace<'_>) {
     let reason = |status: &Value, kind: &str| -> Value {
         let conditions = status["conditions"].as_array();
-        let found = conditions
-            .into_iter()
-            .flatten()
-            .find(|condition| condition["type"] == kind);
+        let found = conditions.into_iter().flatten().find(|condition| condition["type"] == kind);
         found.map_or(Value::Null, |condition| condition["reason"].clone())
     };
     let larger = r#"{"spec":{"keyServers":{"storage":{"size":"2Gi"}}}}"#;
@@ -84,12 +76,8 @@ fn assert_rejected_expansion_blocks_nothing(namespace: &Namespace<'_>) {
         .expect("patched");
     // This value is too long to fit in the status field.
     let request = format!("getvpn.dev/rekey-requested-at={}", "soon".repeat(100));
-    namespace
-        .kubectl(&["annotate", "getvpngroup", "wan", &request])
-        .expect("annotated");
-    namespace
-        .kubectl(&["scale", "getvpngroup", "wan", "--replicas=4"])
-        .expect("scaled");
+    namespace.kubectl(&["annotate", "getvpngroup", "wan", &request]).expect("annotated");
+    namespace.kubectl(&["scale", "getvpngroup", "wan", "--replicas=4"]).expect("scaled");
     Cluster::wait_for("a rekey and a fourth key server", TIMEOUT, || {
         let object = namespace.json(&["getvpngroup", "wan"])?;
         let status = &object["status"];
@@ -112,17 +100,9 @@ fn volumes_expand_without_restarting_key_servers() {
     let cluster = Cluster::connect().expect("a cluster");
     let namespace = Namespace::new(&cluster, "e2e-volumes").expect("a namespace");
     let storage = "replicas: 1, storage: { size: 1Gi, className: getvpn-local-expandable }";
-    namespace
-        .apply(&group_manifest("wan", 1).replace("replicas: 1", storage))
-        .expect("applied");
-    namespace
-        .wait_for_group_ready("wan", TIMEOUT)
-        .expect("one key server");
-    let pod = || {
-        namespace
-            .json(&["pod", "wan-ks-0"])
-            .map(|pod| pod["metadata"]["uid"].clone())
-    };
+    namespace.apply(&group_manifest("wan", 1).replace("replicas: 1", storage)).expect("applied");
+    namespace.wait_for_group_ready("wan", TIMEOUT).expect("one key server");
+    let pod = || namespace.json(&["pod", "wan-ks-0"]).map(|pod| pod["metadata"]["uid"].clone());
     let before = pod().expect("the key server");
     let larger = r#"{"spec":{"keyServers":{"storage":{"size":"2Gi"}}}}"#;
     namespace
@@ -153,20 +133,14 @@ mod alone {
         let cluster = Cluster::connect().expect("a cluster");
         let namespace = Namespace::new(&cluster, "e2e-key-servers").expect("a namespace");
         namespace.apply(&group_manifest("wan", 1)).expect("applied");
-        namespace
-            .wait_for_group_ready("wan", TIMEOUT)
-            .expect("one key server");
+        namespace.wait_for_group_ready("wan", TIMEOUT).expect("one key server");
         for (pod, node) in [("left", NODES[0]), ("right", NODES[1])] {
             namespace
                 .apply(&member_pod(pod, "wan", node, &["sleep", "86400"], ""))
                 .expect("applied");
         }
-        let left = namespace
-            .wait_for_pod_ready("left", TIMEOUT)
-            .expect("ready");
-        let right = namespace
-            .wait_for_pod_ready("right", TIMEOUT)
-            .expect("ready");
+        let left = namespace.wait_for_pod_ready("left", TIMEOUT).expect("ready");
+        let right = namespace.wait_for_pod_ready("right", TIMEOUT).expect("ready");
         let networks = ["left", "right"]
             .map(|pod| PodNetns::attach(&cluster, &namespace.name, pod).expect("its network"));
         let watch = ClusterCapture::start(&cluster, &*NODES).expect("captures");
@@ -182,19 +156,11 @@ mod alone {
 
         let up = scale(&namespace, 3);
         println!("1 to 3 key servers: {:.1} s", up.as_secs_f64());
-        println!(
-            "3 to 5 key servers: {:.1} s",
-            scale(&namespace, 5).as_secs_f64()
-        );
-        println!(
-            "5 to 3 key servers: {:.1} s",
-            scale(&namespace, 3).as_secs_f64()
-        );
+        println!("3 to 5 key servers: {:.1} s", scale(&namespace, 5).as_secs_f64());
+        println!("5 to 3 key servers: {:.1} s", scale(&namespace, 3).as_secs_f64());
 
         // Changing the pod template replaces every pod, with the primary last.
-        let before = namespace
-            .json(&["pods", "-l", "getvpn.dev/role=key-server"])
-            .expect("pods");
+        let before = namespace.json(&["pods", "-l", "getvpn.dev/role=key-server"]).expect("pods");
         namespace
             .kubectl(&[
                 "patch",
@@ -208,10 +174,7 @@ mod alone {
         let started = Instant::now();
         let uids = |list: &serde_json::Value| -> Vec<String> {
             let items = list["items"].as_array().cloned().unwrap_or_default();
-            items
-                .iter()
-                .map(|pod| pod["metadata"]["uid"].to_string())
-                .collect()
+            items.iter().map(|pod| pod["metadata"]["uid"].to_string()).collect()
         };
         Cluster::wait_for("every key server to be replaced", TIMEOUT, || {
             let now = namespace.json(&["pods", "-l", "getvpn.dev/role=key-server"])?;
@@ -221,21 +184,12 @@ mod alone {
         })
         .expect("replaced");
         wait_until_settled(&namespace, 3);
-        println!(
-            "all three replaced: {:.1} s",
-            started.elapsed().as_secs_f64()
-        );
+        println!("all three replaced: {:.1} s", started.elapsed().as_secs_f64());
 
         // Delete a pod together with its volume and the Secret that the replacement pod needs.
-        namespace
-            .kubectl(&["delete", "secret", "wan-ks-tls"])
-            .expect("deleted");
-        namespace
-            .kubectl(&["delete", "pvc", "state-wan-ks-1", "--wait=false"])
-            .expect("deleted");
-        namespace
-            .kubectl(&["delete", "pod", "wan-ks-1", "--timeout=300s"])
-            .expect("deleted");
+        namespace.kubectl(&["delete", "secret", "wan-ks-tls"]).expect("deleted");
+        namespace.kubectl(&["delete", "pvc", "state-wan-ks-1", "--wait=false"]).expect("deleted");
+        namespace.kubectl(&["delete", "pod", "wan-ks-1", "--timeout=300s"]).expect("deleted");
         println!(
             "a volume and its pod lost: {:.1} s",
             wait_until_settled(&namespace, 3).as_secs_f64()
@@ -243,16 +197,9 @@ mod alone {
 
         let report = traffic.stop().expect("a report");
         let captured = watch.finish().expect("a complete capture");
-        println!(
-            "{report:?}; {} ESP, {} clear",
-            captured.esp, captured.plaintext
-        );
+        println!("{report:?}; {} ESP, {} clear", captured.esp, captured.plaintext);
         assert_eq!(report.lost(), 0, "{report:?}");
-        assert_eq!(
-            (captured.plaintext, captured.canary),
-            (0, 0),
-            "{captured:?}"
-        );
+        assert_eq!((captured.plaintext, captured.canary), (0, 0), "{captured:?}");
         for pod in ["left", "right"] {
             assert_eq!(namespace.registrations(pod).expect("its state"), 1, "{pod}");
         }

@@ -27,10 +27,7 @@ fn create_encrypting_namespace<'a>(cluster: &'a Cluster, name: &str) -> Namespac
     namespace.apply(&pod).expect("applied");
     for (object, text) in [
         ("groupmember/wan", "injected: 1"),
-        (
-            &format!("validatingadmissionpolicy/{STRICT_LABEL_POLICY}"),
-            name,
-        ),
+        (&format!("validatingadmissionpolicy/{STRICT_LABEL_POLICY}"), name),
     ] {
         Cluster::wait_for(text, TIMEOUT, || {
             let found = namespace.kubectl(&["get", "-o", "yaml", object])?;
@@ -85,26 +82,14 @@ mod alone {
             let others = [
                 namespace.kubectl(&["create", "configmap", "settings", "--dry-run=server"]),
                 namespace.kubectl(&["label", "pod", "first", "a=b", "--dry-run=server"]),
-                cluster.kubectl(&[
-                    "-n",
-                    "kube-system",
-                    "run",
-                    "dns",
-                    &image,
-                    "--dry-run=server",
-                ]),
+                cluster.kubectl(&["-n", "kube-system", "run", "dns", &image, "--dry-run=server"]),
             ];
             assert!(others.iter().all(Result::is_ok), "{others:?}");
             Ok(is_refusing().then_some(()))
         })
         .expect("pods are refused");
-        cluster
-            .kubectl(&["delete", &policy])
-            .expect("the operator creates it again");
-        drop(create_encrypting_namespace(
-            &cluster,
-            "e2e-strict-policy-repaired",
-        ));
+        cluster.kubectl(&["delete", &policy]).expect("the operator creates it again");
+        drop(create_encrypting_namespace(&cluster, "e2e-strict-policy-repaired"));
     }
 
     /// A label that returns in the middle of a request has the same effect, but cannot be timed.
@@ -116,12 +101,7 @@ mod alone {
         create_pod(&namespace).expect("admitted");
         let call_for = |operation: &str| {
             let webhook = "mutatingwebhookconfiguration/getvpn-injection";
-            set(
-                &cluster,
-                webhook,
-                "/webhooks/0/rules/0/operations",
-                operation,
-            )
+            set(&cluster, webhook, "/webhooks/0/rules/0/operations", operation)
         };
         let restore = OnDrop::new(|| drop(call_for(r#"["CREATE"]"#)));
         call_for(r#"["CONNECT"]"#).expect("patched");
@@ -140,13 +120,7 @@ mod alone {
         e2e::cluster::delete_test_namespaces(&cluster).expect("deleted");
         let lost = create_encrypting_namespace(&cluster, "e2e-lost-label");
         let other = Namespace::new(&cluster, "e2e-no-label").expect("a namespace");
-        let unlabel = [
-            "label",
-            "namespace",
-            &lost.name,
-            &other.name,
-            "getvpn.dev/injection-",
-        ];
+        let unlabel = ["label", "namespace", &lost.name, &other.name, "getvpn.dev/injection-"];
         cluster.kubectl(&unlabel).expect("removed");
         let serve = |is_served: &str| {
             let crd = format!("customresourcedefinition/{GROUP_MEMBER_CRD}");

@@ -37,10 +37,8 @@ pub(crate) fn serve(network: &PodNetns) {
 /// Responds to each datagram on [`PORT`] with the pod's name, until the test ends.
 pub(crate) fn serve_name(network: &PodNetns) {
     let socket = run_in(&network.name, || Ok(UdpSocket::bind(("::", PORT))));
-    let (socket, name) = (
-        socket.expect("the pod's network").expect("a server"),
-        network.name.clone(),
-    );
+    let (socket, name) =
+        (socket.expect("the pod's network").expect("a server"), network.name.clone());
     std::thread::spawn(move || {
         while let Ok((_, client)) = socket.recv_from(&mut [0]) {
             drop(socket.send_to(name.as_bytes(), client));
@@ -53,19 +51,13 @@ pub(crate) fn start_udp_flow(from: &PodNetns, to: SocketAddr) -> mpsc::Receiver<
     let any = if to.is_ipv4() { "0.0.0.0" } else { "::" };
     let socket = run_in(&from.name, || Ok(UdpSocket::bind((any, 0))));
     let socket = socket.expect("the pod's network").expect("a socket");
-    socket
-        .set_read_timeout(Some(REQUEST_INTERVAL))
-        .expect("set");
+    socket.set_read_timeout(Some(REQUEST_INTERVAL)).expect("set");
     let (sender, responses) = mpsc::channel();
     std::thread::spawn(move || {
         let mut name = [0; 256];
         loop {
-            if let Ok(length) = socket
-                .send_to(b"?", to)
-                .and_then(|_| socket.recv(&mut name))
-                && sender
-                    .send(String::from_utf8_lossy(&name[..length]).into_owned())
-                    .is_err()
+            if let Ok(length) = socket.send_to(b"?", to).and_then(|_| socket.recv(&mut name))
+                && sender.send(String::from_utf8_lossy(&name[..length]).into_owned()).is_err()
             {
                 return;
             }
@@ -112,11 +104,7 @@ impl Load {
     /// [`Self::check`].
     pub(crate) fn add_persistent_client(&mut self, from: &PodNetns, to: SocketAddr, is_idle: bool) {
         let stream = connect(&from.name, to).expect("connected");
-        let interval = if is_idle {
-            Duration::MAX
-        } else {
-            REQUEST_INTERVAL
-        };
+        let interval = if is_idle { Duration::MAX } else { REQUEST_INTERVAL };
         self.spawn(format!("{stream:?}"), interval, move || request(&stream));
     }
 
@@ -171,9 +159,6 @@ impl Load {
         }
         let results = std::mem::take(&mut *lock(&self.results));
         println!("{phase}: {results:?}");
-        assert!(
-            results.errors.is_empty() && results.requests >= self.clients.len(),
-            "{phase}"
-        );
+        assert!(results.errors.is_empty() && results.requests >= self.clients.len(), "{phase}");
     }
 }

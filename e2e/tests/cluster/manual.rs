@@ -34,11 +34,7 @@ fn follow_quickstart(cluster: &Cluster, first: &str, next: &str) {
     for (command, shown) in commands_with_output(&section(QUICKSTART_PAGE, first, next, "console"))
     {
         // The page says that the traffic counts take a minute.
-        let seconds = if command.contains("getvpn edges") {
-            90
-        } else {
-            0
-        };
+        let seconds = if command.contains("getvpn edges") { 90 } else { 0 };
         Cluster::wait_for(&command, Duration::from_secs(seconds), || {
             let output = run(cluster, &format!("set +x; {command}"))?;
             let (_, output) = output.split_once("+ set +x\n").expect("a trace");
@@ -57,12 +53,7 @@ pub(crate) fn follow_pages_from_installation_to_node_mode(cluster: &Cluster) {
     let install = [
         "helm package \"$REPOSITORY/charts/getvpn\"\n",
         &section(INSTALL_PAGE, "Helm", "Without Helm", "sh"),
-        &section(
-            NODE_PAGE,
-            "1. Install the agents",
-            "2. Choose the pods",
-            "sh",
-        ),
+        &section(NODE_PAGE, "1. Install the agents", "2. Choose the pods", "sh"),
     ];
     run(cluster, &install.concat()).expect("installed");
     follow_quickstart(cluster, "Install", "Unprotect");

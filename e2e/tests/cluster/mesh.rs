@@ -70,10 +70,7 @@ fn mesh_proxy_sees_all_application_connections_and_none_of_the_member() {
     }
     let [(client, _), (server, address)] = ["client", "server"].map(|name| {
         let address = namespace.wait_for_pod_ready(name, TIMEOUT).expect("ready");
-        (
-            PodNetns::attach(&cluster, &namespace.name, name).expect("its network"),
-            address,
-        )
+        (PodNetns::attach(&cluster, &namespace.name, name).expect("its network"), address)
     });
     check_admission(&namespace);
     let request = |address: IpAddr| {
@@ -101,11 +98,7 @@ fn mesh_proxy_sees_all_application_connections_and_none_of_the_member() {
 
     start_proxy(&server, "prerouting");
     allow(8080);
-    assert_eq!(
-        request(address),
-        "prerouting",
-        "the policy sees the original port"
-    );
+    assert_eq!(request(address), "prerouting", "the policy sees the original port");
 
     start_proxy(&client, "output");
     let spec = json!({ "selector": { "app": "server" }, "ports": [{ "port": 8080 }] });
@@ -113,10 +106,7 @@ fn mesh_proxy_sees_all_application_connections_and_none_of_the_member() {
     wait_for_rule(&client, &format!("{address} . 8080"));
     let service =
         namespace.json(&["service", "web"]).expect("the Service")["spec"]["clusterIP"].take();
-    assert_eq!(
-        request(serde_json::from_value(service).expect("an address")),
-        "output"
-    );
+    assert_eq!(request(serde_json::from_value(service).expect("an address")), "output");
     // The second update arrives on a connection to the operator that is newer than the redirect.
     allow(8081);
     allow(8082);
@@ -124,15 +114,10 @@ fn mesh_proxy_sees_all_application_connections_and_none_of_the_member() {
     let plugin = Plugin::new(&namespace);
     plugin.run_until_ok(&["connectivity-test"]);
     let ping = ["ping", "-c1", "-W1", &address.to_string()];
-    cluster
-        .exec(&namespace.name, "client", "main", &ping)
-        .expect_err("no policy allows ICMP");
+    cluster.exec(&namespace.name, "client", "main", &ping).expect_err("no policy allows ICMP");
     Cluster::wait_for("the drop to be reported", TIMEOUT, || {
         let (_, findings, _) = plugin.run(&["diagnose"], None);
-        ensure!(
-            findings.contains("Note  Pod/server  network_policy_ingress"),
-            "{findings}"
-        );
+        ensure!(findings.contains("Note  Pod/server  network_policy_ingress"), "{findings}");
         Ok(Some(()))
     })
     .expect("counted");

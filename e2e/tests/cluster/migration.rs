@@ -29,9 +29,7 @@ const PODS: [(&str, &str); 5] = [
 const MAX_STREAM_SECONDS: &str = "3600";
 
 fn pods_in_batch(batch: &str) -> impl Iterator<Item = &'static str> {
-    PODS.into_iter()
-        .filter(move |(_, pod_batch)| *pod_batch == batch)
-        .map(|(pod, _)| pod)
+    PODS.into_iter().filter(move |(_, pod_batch)| *pod_batch == batch).map(|(pod, _)| pod)
 }
 
 /// Returns the GroupMember manifest for one batch.
@@ -54,10 +52,7 @@ fn receive_only_group() -> String {
     let text = group_manifest("wan", 1);
     let member = text.rfind("---").expect("a GroupMember at the end");
     let head = text.get(..member).expect("a text");
-    head.replace(
-        "identity: Hostname\n",
-        "identity: Hostname\n  direction: ReceiveOnly\n",
-    )
+    head.replace("identity: Hostname\n", "identity: Hostname\n  direction: ReceiveOnly\n")
 }
 
 /// The access list action that a member reports when it requires encryption.
@@ -87,17 +82,12 @@ fn packets_sent(namespace: &Namespace<'_>, pod: &str) -> u64 {
 fn wait_for_batch_status(namespace: &Namespace<'_>, name: &str, direction: &str) {
     let all = pods_in_batch(name).count();
     let summary = format!("{all}/{all}");
-    Cluster::wait_for(
-        &format!("{name} to be shown as {direction}"),
-        TIMEOUT,
-        || {
-            let member = namespace.json(&["groupmember", name])?;
-            let current =
-                member["status"]["observedGeneration"] == member["metadata"]["generation"];
-            let all_ready = member["status"]["pods"]["summary"] == summary;
-            Ok((current && all_ready && member["spec"]["direction"] == direction).then_some(()))
-        },
-    )
+    Cluster::wait_for(&format!("{name} to be shown as {direction}"), TIMEOUT, || {
+        let member = namespace.json(&["groupmember", name])?;
+        let current = member["status"]["observedGeneration"] == member["metadata"]["generation"];
+        let all_ready = member["status"]["pods"]["summary"] == summary;
+        Ok((current && all_ready && member["spec"]["direction"] == direction).then_some(()))
+    })
     .expect("shown");
 }
 
@@ -140,17 +130,11 @@ fn capture_until(
 fn migrate_and_roll_back(cluster: &Cluster, namespace: &Namespace<'_>, addresses: &[IpAddr]) {
     let patch = |kind: &str, name: &str, direction: &str| {
         let patch = format!("{{\"spec\":{{\"direction\":\"{direction}\"}}}}");
-        namespace
-            .kubectl(&["patch", kind, name, "--type=merge", "-p", &patch])
-            .expect("patched");
+        namespace.kubectl(&["patch", kind, name, "--type=merge", "-p", &patch]).expect("patched");
     };
     for (number, name) in BATCHES.iter().enumerate() {
         for pod in pods_in_batch(name) {
-            assert_eq!(
-                packets_sent(namespace, pod),
-                0,
-                "{pod} does not encrypt yet"
-            );
+            assert_eq!(packets_sent(namespace, pod), 0, "{pod} does not encrypt yet");
         }
         patch("groupmember", name, "InboundOptional");
         // This batch now encrypts. Later batches still send plaintext, and every member accepts
@@ -162,10 +146,7 @@ fn migrate_and_roll_back(cluster: &Cluster, namespace: &Namespace<'_>, addresses
                 && plaintext
                 && pods_in_batch(name).all(|pod| packets_sent(namespace, pod) > 100)
         });
-        println!(
-            "{} of 3 batches: {esp} ESP, {plaintext} unencrypted",
-            number + 1
-        );
+        println!("{} of 3 batches: {esp} ESP, {plaintext} unencrypted", number + 1);
         // The GroupMember statuses show the progress of the migration.
         wait_for_batch_status(namespace, name, "InboundOptional");
         for later in BATCHES.iter().skip(number + 1) {
@@ -199,9 +180,8 @@ fn migrate_and_roll_back(cluster: &Cluster, namespace: &Namespace<'_>, addresses
         wait_for_action(namespace, pod, ACTION_INBOUND_OPTIONAL);
     }
     patch("groupmember", BATCHES[0], "InboundOnly");
-    let (esp, plaintext) = capture_until(cluster, addresses, |captured| {
-        captured.plaintext > 50 && captured.esp > 50
-    });
+    let (esp, plaintext) =
+        capture_until(cluster, addresses, |captured| captured.plaintext > 50 && captured.esp > 50);
     println!("one batch back: {esp} ESP, {plaintext} unencrypted");
 }
 
@@ -230,14 +210,9 @@ fn operator_migrates_gateway_and_pod_under_cidr_rule() {
             .kubectl(&["patch", "getvpngroup", "wan", "--type=merge", "-p", &patch])
             .expect("patched");
     };
-    wait_for(
-        "Ready",
-        "InboundOnly: GroupMembers are not registered: `e2e-migration-site/edge`",
-    );
+    wait_for("Ready", "InboundOnly: GroupMembers are not registered: `e2e-migration-site/edge`");
     patch(r#"{"migration":{"mode":"Paused"}}"#);
-    namespace
-        .apply(&member_pod("web", "wan", NODES[1], &["sleep", "3600"], ""))
-        .expect("applied");
+    namespace.apply(&member_pod("web", "wan", NODES[1], &["sleep", "3600"], "")).expect("applied");
     let files = tempfile::tempdir().expect("a directory");
     Plugin::new(&namespace).run_until_ok(&[
         "member",
@@ -256,13 +231,9 @@ fn operator_migrates_gateway_and_pod_under_cidr_rule() {
     load.add_persistent_client(&machine, (addresses[1], load::PORT).into(), false);
     load.add_reconnecting_client(&machine, (addresses[1], load::PORT).into());
     let is_encrypted = || {
-        let (esp, plaintext) = capture_until(&cluster, &addresses, |captured| {
-            captured.esp + captured.plaintext > 20
-        });
-        assert!(
-            esp == 0 || plaintext == 0,
-            "{esp} encrypted, {plaintext} unencrypted"
-        );
+        let (esp, plaintext) =
+            capture_until(&cluster, &addresses, |captured| captured.esp + captured.plaintext > 20);
+        assert!(esp == 0 || plaintext == 0, "{esp} encrypted, {plaintext} unencrypted");
         esp > 0
     };
     wait_for("Paused", "Paused");
@@ -296,17 +267,10 @@ mod alone {
             text += &batch_manifest(name, "Inherit");
         }
         namespace.apply(&text).expect("applied");
-        namespace
-            .wait_for_group_ready("wan", TIMEOUT)
-            .expect("key servers");
+        namespace.wait_for_group_ready("wan", TIMEOUT).expect("key servers");
         for (number, (name, batch)) in PODS.iter().enumerate() {
-            let pod = member_pod(
-                name,
-                batch,
-                NODES[number % 2],
-                &["probe", "udp-serve", "9000"],
-                "",
-            );
+            let pod =
+                member_pod(name, batch, NODES[number % 2], &["probe", "udp-serve", "9000"], "");
             namespace.apply(&pod).expect("applied");
         }
         let addresses =
@@ -320,9 +284,8 @@ mod alone {
                     let (cluster, namespace) = (&cluster, &namespace);
                     scope.spawn(move || {
                         let command = ["probe", "udp-stream", &to, "100", MAX_STREAM_SECONDS];
-                        let text = cluster
-                            .exec(&namespace.name, pod, "main", &command)
-                            .expect("a stream");
+                        let text =
+                            cluster.exec(&namespace.name, pod, "main", &command).expect("a stream");
                         serde_json::from_str(&text).expect("JSON")
                     })
                 })
@@ -330,10 +293,7 @@ mod alone {
             let stop_streams = StopStreamsOnDrop(&namespace);
             migrate_and_roll_back(&cluster, &namespace, &addresses);
             drop(stop_streams);
-            streams
-                .into_iter()
-                .map(|stream| stream.join().expect("no panic"))
-                .collect()
+            streams.into_iter().map(|stream| stream.join().expect("no panic")).collect()
         });
         for ((pod, _), result) in PODS.iter().zip(&results) {
             println!("{pod}: {result}");

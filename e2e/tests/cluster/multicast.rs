@@ -39,9 +39,7 @@ fn head_end_replication_reaches_members_on_every_node() {
     }
     let sender = member_pod("sender", "wan", NODES[0], &["sleep", "86400"], "");
     namespace.apply(&sender).expect("applied");
-    namespace
-        .wait_for_group_ready("wan", TIMEOUT)
-        .expect("key servers");
+    namespace.wait_for_group_ready("wan", TIMEOUT).expect("key servers");
     let addresses = ["near", "far", "sender"]
         .map(|pod| namespace.wait_for_pod_ready(pod, TIMEOUT).expect("ready"));
     let watch = ClusterCapture::start(&cluster, &*NODES).expect("captures");
@@ -65,18 +63,14 @@ fn head_end_replication_reaches_members_on_every_node() {
         sending.join().expect("no panic").expect("sent");
         receiver_logs
     });
-    for (pod, log) in ["near", "far"]
-        .iter()
-        .zip(receiver_logs.expect("both pods receive the stream"))
+    for (pod, log) in
+        ["near", "far"].iter().zip(receiver_logs.expect("both pods receive the stream"))
     {
         println!("{pod}: {}", log.trim());
         assert!(log.contains("\"repeated\":0"), "{pod}: {log}");
     }
     let captured = watch.finish().expect("a complete capture");
-    println!(
-        "{} ESP packets, {} unencrypted",
-        captured.esp, captured.plaintext
-    );
+    println!("{} ESP packets, {} unencrypted", captured.esp, captured.plaintext);
     assert!(captured.esp > 200, "{captured:?}");
     assert_eq!(captured.plaintext, 0, "{captured:?}");
 }

@@ -23,11 +23,8 @@ data: { a: b }
 ";
 
 fn get_conflicting_objects(namespace: &Namespace<'_>) -> [Value; 2] {
-    [["secret", "news-admin"], ["configmap", "news-ks"]].map(|object| {
-        namespace
-            .json(&object)
-            .expect("the conflicting object exists")
-    })
+    [["secret", "news-admin"], ["configmap", "news-ks"]]
+        .map(|object| namespace.json(&object).expect("the conflicting object exists"))
 }
 
 #[test]
@@ -38,9 +35,7 @@ fn group_leaves_unowned_objects_alone_and_is_ready_once_names_are_free() {
     namespace.apply(CONFLICTING_OBJECTS).expect("applied");
     let before = get_conflicting_objects(&namespace);
 
-    namespace
-        .apply(&group_manifest("news", 1))
-        .expect("applied");
+    namespace.apply(&group_manifest("news", 1)).expect("applied");
     Cluster::wait_for("the condition that names both", TIMEOUT, || {
         let object = namespace.json(&["getvpngroup", "news"])?;
         let conditions = object["status"]["conditions"].as_array();
@@ -50,35 +45,23 @@ fn group_leaves_unowned_objects_alone_and_is_ready_once_names_are_free() {
             .find(|condition| condition["type"] == "Stalled" && condition["reason"] == "NameTaken");
         let message = stalled.and_then(|stalled| stalled["message"].as_str());
         let names = ["Secret `news-admin`", "ConfigMap `news-ks`"];
-        Ok(message
-            .filter(|message| names.iter().all(|name| message.contains(name)))
-            .map(drop))
+        Ok(message.filter(|message| names.iter().all(|name| message.contains(name))).map(drop))
     })
     .expect("the group reports the name conflict");
     assert_eq!(get_conflicting_objects(&namespace), before);
 
     // The group's own Service is deleted with the group, which shows that garbage collection has
     // run.
-    namespace
-        .json(&["service", "news-ks"])
-        .expect("the group's Service exists");
-    namespace
-        .kubectl(&["delete", "getvpngroup", "news", "--timeout=120s"])
-        .expect("deleted");
+    namespace.json(&["service", "news-ks"]).expect("the group's Service exists");
+    namespace.kubectl(&["delete", "getvpngroup", "news", "--timeout=120s"]).expect("deleted");
     namespace
         .kubectl(&["wait", "--for=delete", "service/news-ks", "--timeout=120s"])
         .expect("gone");
     assert_eq!(get_conflicting_objects(&namespace), before);
 
-    namespace
-        .apply(&group_manifest("news", 1))
-        .expect("applied");
-    namespace
-        .kubectl(&["delete", "secret/news-admin", "configmap/news-ks"])
-        .expect("deleted");
-    namespace
-        .wait_for_group_ready("news", TIMEOUT)
-        .expect("the names are free");
+    namespace.apply(&group_manifest("news", 1)).expect("applied");
+    namespace.kubectl(&["delete", "secret/news-admin", "configmap/news-ks"]).expect("deleted");
+    namespace.wait_for_group_ready("news", TIMEOUT).expect("the names are free");
     for object in get_conflicting_objects(&namespace) {
         assert_eq!(object["metadata"]["labels"][labels::GROUP_LABEL], "news");
     }

@@ -26,13 +26,7 @@ fn join_group(namespace: &Namespace<'_>, placement: &str) {
 
 /// Starts an HTTP server pod behind a Service of the same name.
 fn start_server(namespace: &Namespace<'_>, name: &str, node: &str) -> Result<()> {
-    namespace.apply(&member_pod(
-        name,
-        "wan",
-        node,
-        &["probe", "tcp-serve", "8080"],
-        "",
-    ))?;
+    namespace.apply(&member_pod(name, "wan", node, &["probe", "tcp-serve", "8080"], ""))?;
     let spec =
         json!({ "selector": { "app": name }, "ports": [{ "port": 80, "targetPort": 8080 }] });
     let service = json!({ "apiVersion": "v1", "kind": "Service", "metadata": { "name": name }, "spec": spec });
@@ -45,15 +39,8 @@ fn get_via_service(
     count: &str,
 ) -> Result<()> {
     let (namespace, pod) = from;
-    let command = [
-        "probe",
-        "tcp-get",
-        &format!("{}.{}:80", to.1, to.0.name),
-        count,
-    ];
-    let result = namespace
-        .cluster
-        .exec(&namespace.name, pod, "main", &command)?;
+    let command = ["probe", "tcp-get", &format!("{}.{}:80", to.1, to.0.name), count];
+    let result = namespace.cluster.exec(&namespace.name, pod, "main", &command)?;
     let result: Value = serde_json::from_str(&result)?;
     ensure!(result["failed"] == 0, "{pod} to {}: {result}", to.1);
     Ok(())
@@ -105,22 +92,15 @@ fn allowed_namespaces_share_a_group_through_services_until_one_is_withdrawn() {
     // A GroupMember is not enough to join: the group must also allow the namespace.
     wait_for_reason(&front, "NotAllowed");
     let rejection = start_server(&front, "web", NODES[0]).expect_err("refused");
-    assert!(
-        format!("{rejection:#}").contains("NotAllowed"),
-        "{rejection:#}"
-    );
+    assert!(format!("{rejection:#}").contains("NotAllowed"), "{rejection:#}");
 
     label(&front, "=a");
     label(&data, "=a");
     let (api, web, db) = ((&platform, "api"), (&front, "web"), (&data, "db"));
     let pods = [(api, NODES[1]), (web, NODES[0]), (db, NODES[0])];
-    platform
-        .wait_for_group_ready("wan", TIMEOUT)
-        .expect("key servers");
+    platform.wait_for_group_ready("wan", TIMEOUT).expect("key servers");
     for ((namespace, name), node) in pods {
-        wait_until_ok("the pod to be admitted", || {
-            start_server(namespace, name, node)
-        });
+        wait_until_ok("the pod to be admitted", || start_server(namespace, name, node));
     }
     let addresses = pods
         .map(|((namespace, name), _)| namespace.wait_for_pod_ready(name, TIMEOUT).expect("ready"));
@@ -130,18 +110,9 @@ fn allowed_namespaces_share_a_group_through_services_until_one_is_withdrawn() {
 
     // Members drop Service traffic that the node DNATs, because it arrives unencrypted. Wait until
     // the members translate the Services themselves.
-    let pairs = [
-        (web, api),
-        (web, db),
-        (api, web),
-        (api, db),
-        (db, web),
-        (db, api),
-    ];
+    let pairs = [(web, api), (web, db), (api, web), (api, db), (db, web), (db, api)];
     for (from, to) in pairs {
-        wait_until_ok("a response through a Service", || {
-            get_via_service(from, to, "1")
-        });
+        wait_until_ok("a response through a Service", || get_via_service(from, to, "1"));
     }
     let watch = ClusterCapture::start(&cluster, &*NODES).expect("captures");
     watch.add_members(addresses);
@@ -159,9 +130,7 @@ fn allowed_namespaces_share_a_group_through_services_until_one_is_withdrawn() {
     ping(&front, "web", addresses[2]).expect("ping succeeds without a policy");
     data.apply(&policy.to_string()).expect("applied");
     let check_unreachable = |(namespace, pod), to| {
-        let error = ping(namespace, pod, to)
-            .err()
-            .context("ping still succeeds")?;
+        let error = ping(namespace, pod, to).err().context("ping still succeeds")?;
         ensure!(format!("{error:#}").contains("exit code 1"), "{error:#}");
         Ok(())
     };
@@ -181,16 +150,11 @@ fn allowed_namespaces_share_a_group_through_services_until_one_is_withdrawn() {
     get_via_service(api, db, "20").expect("the remaining members still communicate");
 
     label(&front, "=a");
-    wait_until_ok("the pod to join again", || {
-        ping(&front, "web", addresses[0]).map(drop)
-    });
+    wait_until_ok("the pod to join again", || ping(&front, "web", addresses[0]).map(drop));
     wait_for_members(&platform, "3/3", &all);
 
     let captured = watch.finish().expect("a complete capture");
-    assert!(
-        captured.esp > 100 && captured.plaintext == 0,
-        "{captured:?}"
-    );
+    assert!(captured.esp > 100 && captured.plaintext == 0, "{captured:?}");
 
     data.kubectl(&["delete", "pod", "db"]).expect("deleted");
     wait_for_members(&platform, "2/2", &all);

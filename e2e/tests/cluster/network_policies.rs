@@ -75,9 +75,7 @@ fn expose_service(
     let client = namespace.json(&["pod", from]).expect("the pod");
     let socket = |address: &Value, port: &Value| {
         let address = address.as_str().expect("an address");
-        format!("{address}:{port}")
-            .parse()
-            .expect("IPv4 and a port")
+        format!("{address}:{port}").parse().expect("IPv4 and a port")
     };
     let spec = &service["spec"];
     [
@@ -105,9 +103,7 @@ fn is_reachable(connection: &Connection) -> bool {
 
 fn reachable_letters(connections: &[Connection]) -> String {
     std::thread::scope(|scope| {
-        let probes = connections
-            .iter()
-            .map(|it| (it.letter, scope.spawn(|| is_reachable(it))));
+        let probes = connections.iter().map(|it| (it.letter, scope.spawn(|| is_reachable(it))));
         let probes: Vec<_> = probes.collect();
         let passing = probes
             .into_iter()
@@ -122,36 +118,23 @@ fn policies_apply_to_encrypted_traffic_and_keep_established_connections() {
     let matrix: Value = serde_saphyr::from_str(CASES).expect("the cases");
     let cluster = Cluster::connect().expect("a cluster");
     let namespace = Namespace::new(&cluster, "e2e-policies").expect("a namespace");
-    cluster
-        .kubectl(&["label", "namespace", &namespace.name, "team=a"])
-        .expect("labelled");
+    cluster.kubectl(&["label", "namespace", &namespace.name, "team=a"]).expect("labelled");
     if std::env::var_os(UNENCRYPTED_ENV_VAR).is_none() {
         let enforce = "  networkPolicies: Enforce\n";
-        namespace
-            .apply(&(group_manifest("wan", 1) + enforce))
-            .expect("applied");
+        namespace.apply(&(group_manifest("wan", 1) + enforce)).expect("applied");
         add_node_group_member(&namespace, enforce);
     }
     let pods = matrix["pods"].as_object().expect("pods");
     for ((name, pod_spec), node) in pods.iter().zip(NODES.iter().cycle()) {
         let ports = pod_spec["ports"].as_object().expect("ports").iter();
-        let ports: Vec<Value> = ports
-            .map(|(name, port)| json!({ "name": name, "containerPort": port }))
-            .collect();
+        let ports: Vec<Value> =
+            ports.map(|(name, port)| json!({ "name": name, "containerPort": port })).collect();
         let ports = format!("ports: {}\n", Value::from(ports));
-        let pod = member_pod(
-            name,
-            group_label_for_node(node),
-            node,
-            &["sleep", "86400"],
-            &ports,
-        );
+        let pod = member_pod(name, group_label_for_node(node), node, &["sleep", "86400"], &ports);
         namespace.apply(&pod).expect("applied");
         if let Some(tier) = pod_spec["labels"]["tier"].as_str() {
             let label = format!("tier={tier}");
-            namespace
-                .kubectl(&["label", "pod", name, &label])
-                .expect("labelled");
+            namespace.kubectl(&["label", "pod", name, &label]).expect("labelled");
         }
     }
     let addresses: BTreeMap<&str, (IpAddr, PodNetns)> = pods
@@ -163,10 +146,7 @@ fn policies_apply_to_encrypted_traffic_and_keep_established_connections() {
         })
         .collect();
     let mut served = BTreeSet::new();
-    let all = matrix["connections"]
-        .as_object()
-        .expect("connections")
-        .iter();
+    let all = matrix["connections"].as_object().expect("connections").iter();
     let connections = all.filter_map(|(letter, words)| {
         let words: Vec<&str> = words.as_str()?.split(' ').collect();
         let [from, "to", to, protocol, port] = words[..] else {
@@ -181,12 +161,8 @@ fn policies_apply_to_encrypted_traffic_and_keep_established_connections() {
         }
         let letter = letter.chars().next()?;
         let [cluster_ip, node_port] = expose_service(&namespace, (words[0], to), protocol, port);
-        let connection = |to| Connection {
-            letter,
-            source_netns: from.name.clone(),
-            destination: to,
-            udp,
-        };
+        let connection =
+            |to| Connection { letter, source_netns: from.name.clone(), destination: to, udp };
         Some([(*address, port).into(), cluster_ip, node_port].map(connection))
     });
     let connections: Vec<Connection> = connections.flatten().collect();
@@ -196,11 +172,9 @@ fn policies_apply_to_encrypted_traffic_and_keep_established_connections() {
     })
     .expect("without a policy");
     let first = &connections[0];
-    let mut open_stream = run_in(&first.source_netns, || {
-        Ok(TcpStream::connect(first.destination))
-    })
-    .expect("inside")
-    .expect("connected");
+    let mut open_stream = run_in(&first.source_netns, || Ok(TcpStream::connect(first.destination)))
+        .expect("inside")
+        .expect("connected");
     open_stream.set_read_timeout(Some(TIMEOUT)).expect("set");
 
     let wait_for_policy = |name: &dyn std::fmt::Display, expected: &str| {
@@ -237,16 +211,11 @@ fn policies_apply_to_encrypted_traffic_and_keep_established_connections() {
         }
         for number in specs.len()..before {
             let surplus = format!("p-{number}");
-            namespace
-                .kubectl(&["delete", "networkpolicy", &surplus])
-                .expect("deleted");
+            namespace.kubectl(&["delete", "networkpolicy", &surplus]).expect("deleted");
         }
         before = specs.len();
         let expected = case["passes"].as_str().expect("letters");
-        let expected: String = letters
-            .chars()
-            .filter(|it| expected.contains(*it))
-            .collect();
+        let expected: String = letters.chars().filter(|it| expected.contains(*it)).collect();
         wait_for_policy(name, &expected);
         open_stream.write_all(b"!").expect("sent");
         let mut byte = [0];
@@ -256,15 +225,11 @@ fn policies_apply_to_encrypted_traffic_and_keep_established_connections() {
     }
 
     // A change to a pod's own labels also takes effect immediately.
-    namespace
-        .kubectl(&["delete", "networkpolicies", "--all"])
-        .expect("deleted");
+    namespace.kubectl(&["delete", "networkpolicies", "--all"]).expect("deleted");
     let quarantine = "apiVersion: networking.k8s.io/v1\nkind: NetworkPolicy\nmetadata: { name: quarantine }\n\
                       spec: { podSelector: { matchLabels: { suspect: 'yes' } }, policyTypes: [Ingress, Egress] }\n";
     namespace.apply(quarantine).expect("applied");
     wait_for_policy(&"no pod in quarantine", &letters);
-    namespace
-        .kubectl(&["label", "pod", "db", "suspect=yes"])
-        .expect("labelled");
+    namespace.kubectl(&["label", "pod", "db", "suspect=yes"]).expect("labelled");
     wait_for_policy(&"one end of all connections in quarantine", "");
 }

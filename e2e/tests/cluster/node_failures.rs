@@ -48,9 +48,7 @@ impl<'a> Fixture<'a> {
         let wan = group_manifest("wan", 1) + "  placement: Node\n";
         let objects = [&wan, SIDECAR_GROUP_MEMBER, gateway::GATEWAY_MANIFEST].join("---\n");
         namespace.apply(&objects).expect("applied");
-        namespace
-            .wait_for_group_ready("wan", TIMEOUT)
-            .expect("served");
+        namespace.wait_for_group_ready("wan", TIMEOUT).expect("served");
         let serve = ["probe", "udp-serve", &STREAM_PORT.to_string()];
         let sidecar = member_pod("sidecar", "none", NODES[0], &serve, "");
         namespace.apply(&sidecar).expect("applied");
@@ -97,15 +95,8 @@ impl<'a> Fixture<'a> {
                 json!({ "apiVersion": version, "kind": kind, "metadata": metadata, "spec": spec });
             self.namespace.apply(&object.to_string()).expect("applied");
         }
-        let complete = [
-            "wait",
-            "--for=condition=Complete",
-            "--timeout=300s",
-            "job/once",
-        ];
-        self.namespace
-            .kubectl(&complete)
-            .expect("the Job reaches both peers");
+        let complete = ["wait", "--for=condition=Complete", "--timeout=300s", "job/once"];
+        self.namespace.kubectl(&complete).expect("the Job reaches both peers");
         self.wait_for_connectivity();
     }
 
@@ -124,10 +115,7 @@ impl<'a> Fixture<'a> {
     }
 
     fn wait_for_rollout(&self, workload: &str) {
-        let result = self
-            .namespace
-            .cluster
-            .wait_for_rollout(OPERATOR_NAMESPACE, workload, TIMEOUT);
+        let result = self.namespace.cluster.wait_for_rollout(OPERATOR_NAMESPACE, workload, TIMEOUT);
         result.expect("all are ready");
     }
 
@@ -153,9 +141,7 @@ impl<'a> Fixture<'a> {
     /// does not call the CNI plugin.
     fn check_missing_agent(&self, cni_config_dir: &Path) {
         let wait = |condition: &str, object: &str| {
-            let result = self
-                .namespace
-                .kubectl(&["wait", condition, object, "--timeout=400s"]);
+            let result = self.namespace.kubectl(&["wait", condition, object, "--timeout=400s"]);
             result.expect(condition);
         };
         wait("--for=condition=Ready=False", "pod/db-0");
@@ -167,32 +153,21 @@ impl<'a> Fixture<'a> {
         fs::remove_file(cni_config_dir.join("00-getvpn.conflist")).expect("removed");
         let stream = format!("probe udp-stream {}:{STREAM_PORT} 20 86400", self.peers[0]);
         let unchained = restricted_pod_spec(NODES[1], &["sh", "-c", &stream]);
-        self.namespace
-            .apply(&pod_manifest("unchained", &unchained))
-            .expect("admitted");
+        self.namespace.apply(&pod_manifest("unchained", &unchained)).expect("admitted");
         let is_pending = Cluster::wait_for("the pod to get an address", TIMEOUT, || {
             let pod = self.namespace.json(&["pod", "unchained"])?;
-            Ok(parse_pod_ip(&pod)
-                .is_ok()
-                .then(|| pod["status"]["phase"] == "Pending"))
+            Ok(parse_pod_ip(&pod).is_ok().then(|| pod["status"]["phase"] == "Pending"))
         });
-        assert!(
-            is_pending.expect("an address"),
-            "its containers have started"
-        );
+        assert!(is_pending.expect("an address"), "its containers have started");
         Cluster::wait_for("the pod to log why it is waiting", TIMEOUT, || {
-            let log = self
-                .namespace
-                .kubectl(&["logs", "unchained", "-c", "getvpn-wait"])?;
+            let log = self.namespace.kubectl(&["logs", "unchained", "-c", "getvpn-wait"])?;
             Ok(log.contains("no member runs").then_some(()))
         })
         .expect("the init container logs the reason");
     }
 
     fn kill_agent(&self) {
-        let agent = self
-            .agent_pod()
-            .and_then(|it| find_pod_pid(&it, Some("gm-sidecar")));
+        let agent = self.agent_pod().and_then(|it| find_pod_pid(&it, Some("gm-sidecar")));
         send_signal(agent.expect("its process"), "-9");
     }
 }
@@ -213,19 +188,12 @@ mod alone {
         fixture.start_workloads();
         let protect = || {
             let pods = cluster.items(&["-n", &namespace.name, "pods", "-l", "app in (web,db)"]);
-            watch.add_members(
-                pods.expect("pods")
-                    .iter()
-                    .filter_map(|it| parse_pod_ip(it).ok()),
-            );
+            watch.add_members(pods.expect("pods").iter().filter_map(|it| parse_pod_ip(it).ok()));
         };
         protect();
 
         // Simulate a new agent that requests a handover and is removed before it becomes ready.
-        let node = cluster
-            .find_process("init", NODES[1])
-            .expect("a process")
-            .pid;
+        let node = cluster.find_process("init", NODES[1]).expect("a process").pid;
         let socket = format!("/proc/{node}/root/run/getvpn/node/agent.sock");
         let mut successor = UnixStream::connect(&socket).expect("the agent");
         writeln!(successor, "\"HandOver\"").expect("the handover request is sent");
@@ -254,15 +222,9 @@ mod alone {
         set_agent_node_selector(first_node_only.clone());
         fixture.check_missing_agent(&cni_config_dir);
         set_agent_node_selector(Value::Null);
-        watch.add_members([namespace
-            .wait_for_pod_ready("unchained", TIMEOUT)
-            .expect("ready")]);
-        namespace
-            .wait_for_pod_ready("db-0", TIMEOUT)
-            .expect("ready again");
-        namespace
-            .kubectl(&["delete", "pod", "unchained"])
-            .expect("deleted");
+        watch.add_members([namespace.wait_for_pod_ready("unchained", TIMEOUT).expect("ready")]);
+        namespace.wait_for_pod_ready("db-0", TIMEOUT).expect("ready again");
+        namespace.kubectl(&["delete", "pod", "unchained"]).expect("deleted");
         fixture.wait_for_rollout(AGENT_DAEMON_SET);
 
         // Reboot the node without its agent, and simulate the primary CNI plugin rewriting its
@@ -277,9 +239,7 @@ mod alone {
         })
         .expect("the node starts");
         let late = restricted_pod_spec(NODES[1], &["sleep", "86400"]);
-        namespace
-            .apply(&pod_manifest("late", &late))
-            .expect("admitted");
+        namespace.apply(&pod_manifest("late", &late)).expect("admitted");
         for pod in ["db-0", "late"] {
             Cluster::wait_for("the reason", TIMEOUT, || {
                 let described = namespace.kubectl(&["describe", "pod", pod])?;
@@ -291,23 +251,14 @@ mod alone {
         set_agent_node_selector(Value::Null);
         fixture.wait_for_connectivity();
         protect();
-        watch.add_members([namespace
-            .wait_for_pod_ready("late", TIMEOUT)
-            .expect("ready")]);
+        watch.add_members([namespace.wait_for_pod_ready("late", TIMEOUT).expect("ready")]);
         wait_for_registered_pods(namespace, "wan", 3);
         fixture.wait_for_connectivity();
         fixture.wait_for_rollout(AGENT_DAEMON_SET);
         fixture.wait_for_rollout("deployment/getvpn-operator");
 
         let captured = watch.finish().expect("a complete capture");
-        println!(
-            "{} ESP packets, {} unencrypted",
-            captured.esp, captured.plaintext
-        );
-        assert_eq!(
-            (captured.plaintext, captured.canary),
-            (0, 0),
-            "{captured:?}"
-        );
+        println!("{} ESP packets, {} unencrypted", captured.esp, captured.plaintext);
+        assert_eq!((captured.plaintext, captured.canary), (0, 0), "{captured:?}");
     }
 }

@@ -105,17 +105,13 @@ fn read_cpu_weights(namespace: &Namespace<'_>, pod: &str) -> (i32, u32) {
     let pid = pids.lines().find(is_member).expect("a member");
     let stat = read(format!("/proc/{pid}/stat"));
     let nice = stat.split(' ').nth(18).and_then(|it| it.parse().ok());
-    let millicores = read(format!("/proc/{pid}/cgroup"))
-        .lines()
-        .find_map(|line| {
-            let (controller, path) = line.split_once(':')?.1.split_once(':')?;
-            [("shares", 1024), ("weight", 39)]
-                .iter()
-                .find_map(|(file, per_cpu)| {
-                    let weight = read(format!("/sys/fs/cgroup/{controller}{path}/../cpu.{file}"));
-                    Some((weight.trim().parse::<u32>().ok()? * 1000).div_ceil(*per_cpu))
-                })
-        });
+    let millicores = read(format!("/proc/{pid}/cgroup")).lines().find_map(|line| {
+        let (controller, path) = line.split_once(':')?.1.split_once(':')?;
+        [("shares", 1024), ("weight", 39)].iter().find_map(|(file, per_cpu)| {
+            let weight = read(format!("/sys/fs/cgroup/{controller}{path}/../cpu.{file}"));
+            Some((weight.trim().parse::<u32>().ok()? * 1000).div_ceil(*per_cpu))
+        })
+    });
     (nice.expect("a nice value"), millicores.expect("a weight"))
 }
 
@@ -129,9 +125,7 @@ fn services_probes_metrics_and_plugin_work_for_unprivileged_pods() {
                    spec: { selector: { app.kubernetes.io/part-of: wan }, ports: [{ port: 80, targetPort: 8080 }] }\n";
     let objects = group_manifest("wan", 1) + "  placement: Node\n" + service;
     namespace.apply(&objects).expect("applied");
-    namespace
-        .wait_for_group_ready("wan", TIMEOUT)
-        .expect("served");
+    namespace.wait_for_group_ready("wan", TIMEOUT).expect("served");
     wait_for_node_labels(&namespace);
     let watch = ClusterCapture::start(&cluster, &*NODES).expect("a capture");
     for (name, node) in ["left", "right"].into_iter().zip(*NODES) {
@@ -166,60 +160,28 @@ fn services_probes_metrics_and_plugin_work_for_unprivileged_pods() {
     plugin.run_until_ok(&["status"]);
     plugin.run_until_ok(&["connectivity-test", "wan"]);
     let (_, findings, _) = plugin.run(&["diagnose"], None);
-    assert!(
-        !findings.contains("left") && !findings.contains("Sidecar"),
-        "{findings}"
-    );
+    assert!(!findings.contains("left") && !findings.contains("Sidecar"), "{findings}");
     let log = plugin.run_until_ok(&["logs", "left"]);
     assert!(log.contains("enrolled"), "{log}");
     // The namespace's editor has no access to the node agents.
     namespace
-        .kubectl(&[
-            "create",
-            "rolebinding",
-            "editor",
-            "--clusterrole=edit",
-            "--user=editor",
-        ])
+        .kubectl(&["create", "rolebinding", "editor", "--clusterrole=edit", "--user=editor"])
         .expect("created");
-    assert!(
-        plugin
-            .run_until_ok(&["logs", "left", "--as=editor"])
-            .contains("enrolled")
-    );
-    assert_eq!(
-        plugin.json(&["encrypt-status", "left", "--as=editor"])["ready"],
-        true
-    );
-    assert_eq!(
-        plugin.json(&["connectivity-test", "--as=editor"])["probes"][1]["answered"],
-        true
-    );
+    assert!(plugin.run_until_ok(&["logs", "left", "--as=editor"]).contains("enrolled"));
+    assert_eq!(plugin.json(&["encrypt-status", "left", "--as=editor"])["ready"], true);
+    assert_eq!(plugin.json(&["connectivity-test", "--as=editor"])["probes"][1]["answered"], true);
     let (_, _, notes) = plugin.run(&["diagnose", "--as=editor"], None);
     assert!(!notes.contains("pods/exec"), "{notes}");
     assert_eq!(plugin.run(&["logs", "left", "--as=stranger"], None).0, 1);
     let mut remote = cluster.command_on_machine(NODES[1], "curl");
-    remote.args([
-        "-s",
-        "-w",
-        "%{http_code}",
-        &format!("http://{}:9446/v1/log", addresses[0]),
-    ]);
+    remote.args(["-s", "-w", "%{http_code}", &format!("http://{}:9446/v1/log", addresses[0])]);
     assert_eq!(processes::run(&mut remote).expect("a response"), "403");
     // Scrape from the node. Like many Prometheus servers, the node is not a member and is not
     // covered by the group's rules.
     let mut scrape = cluster.command_on_machine(NODES[1], "curl");
-    scrape.args([
-        "-sf",
-        "-m",
-        "30",
-        &format!("http://{}:9446/metrics", addresses[0]),
-    ]);
+    scrape.args(["-sf", "-m", "30", &format!("http://{}:9446/metrics", addresses[0])]);
     let metrics = processes::run(&mut scrape).expect("metrics");
-    assert!(
-        metrics.contains("getvpn_member_registered{group=\"100\"} 1"),
-        "{metrics}"
-    );
+    assert!(metrics.contains("getvpn_member_registered{group=\"100\"} 1"), "{metrics}");
 
     let captured = watch.finish().expect("a complete capture");
     assert!(captured.esp > 0 && captured.plaintext == 0, "{captured:?}");
@@ -252,14 +214,7 @@ for name, way in [('frame', lambda: frame('eth0', broadcast, 0)), ('direct', lam
 fn working_bypass_methods(network: &PodNetns, [from, to]: [IpAddr; 2]) -> Vec<String> {
     let mark = crds::member_config::NetworkConfig::default().mark;
     let mut python = Command::new("ip");
-    python.args([
-        "netns",
-        "exec",
-        &network.name,
-        "/usr/bin/python3",
-        "-c",
-        RAW_SOCKET_SCRIPT,
-    ]);
+    python.args(["netns", "exec", &network.name, "/usr/bin/python3", "-c", RAW_SOCKET_SCRIPT]);
     python.args([from.to_string(), to.to_string(), mark.to_string()]);
     let output = processes::run(&mut python).expect("tried");
     output.lines().map(str::to_owned).collect()
@@ -278,9 +233,7 @@ fn running_pods_keep_connections_on_join_and_leave_and_raw_sockets_are_blocked()
         ["left", "right"].map(|name| namespace.wait_for_pod_ready(name, TIMEOUT).expect("ready"));
     let networks = ["left", "right"].map(|it| PodNetns::attach(&cluster, &namespace.name, it));
     let [left, right] = networks.map(|it| it.expect("its network"));
-    let listener = run_in(&right.name, || {
-        Ok(TcpListener::bind((Ipv4Addr::UNSPECIFIED, 7002)))
-    });
+    let listener = run_in(&right.name, || Ok(TcpListener::bind((Ipv4Addr::UNSPECIFIED, 7002))));
     let listener = listener.expect("inside").expect("a free port");
     let to = SocketAddr::new(addresses[1], 7002);
     let client = run_in(&left.name, || Ok(TcpStream::connect(to)));
@@ -291,9 +244,7 @@ fn running_pods_keep_connections_on_join_and_leave_and_raw_sockets_are_blocked()
     // encrypted traffic.
     let mut check_connection = || {
         client.write_all(&[7; 8000]).expect("sent");
-        server
-            .read_exact(&mut [0; 8000])
-            .expect("the connection survives");
+        server.read_exact(&mut [0; 8000]).expect("the connection survives");
     };
     let capture_during = |action: &mut dyn FnMut()| {
         let watch = ClusterCapture::start(&cluster, &*NODES).expect("a capture");
@@ -302,10 +253,7 @@ fn running_pods_keep_connections_on_join_and_leave_and_raw_sockets_are_blocked()
         ping(&namespace, "left", addresses[1]).expect("ping succeeds");
         watch.finish().expect("a complete capture")
     };
-    assert_eq!(
-        working_bypass_methods(&left, addresses),
-        ["frame", "direct", "mark"]
-    );
+    assert_eq!(working_bypass_methods(&left, addresses), ["frame", "direct", "mark"]);
 
     // `left` joins because a new GroupMember selects it. `right` joins because its label changes.
     let objects = group_manifest("wan", 1) + "  placement: Node\n";
@@ -329,13 +277,7 @@ fn running_pods_keep_connections_on_join_and_leave_and_raw_sockets_are_blocked()
     let operator = format!("--as=system:serviceaccount:{OPERATOR_NAMESPACE}:getvpn-operator");
     // Grant read access, because kubectl reads an object before patching it.
     let account = format!("--serviceaccount={OPERATOR_NAMESPACE}:getvpn-operator");
-    let role = [
-        "create",
-        "role",
-        "status",
-        "--verb=get",
-        "--resource=pods/status",
-    ];
+    let role = ["create", "role", "status", "--verb=get", "--resource=pods/status"];
     namespace.kubectl(&role).expect("a role");
     let binding = ["create", "rolebinding", "status", "--role=status", &account];
     namespace.kubectl(&binding).expect("a binding");
@@ -365,10 +307,7 @@ fn running_pods_keep_connections_on_join_and_leave_and_raw_sockets_are_blocked()
             let network_state =
                 processes::run(show.args(["netns", "exec", &network.name, "sh", "-c", all]))?;
             let rules = network_state.matches(" lookup ").count();
-            anyhow::ensure!(
-                !network_state.contains("getvpn") && rules == 3,
-                "{network_state}"
-            );
+            anyhow::ensure!(!network_state.contains("getvpn") && rules == 3, "{network_state}");
             Ok(Some(()))
         })
         .expect("left");
@@ -376,9 +315,7 @@ fn running_pods_keep_connections_on_join_and_leave_and_raw_sockets_are_blocked()
     let captured = capture_during(&mut check_connection);
     assert!(captured.esp == 0 && captured.plaintext > 0, "{captured:?}");
     Cluster::wait_for("the key servers to remove the members", TIMEOUT, || {
-        let members = Plugin::new(&namespace)
-            .json(&["members", "wan"])
-            .to_string();
+        let members = Plugin::new(&namespace).json(&["members", "wan"]).to_string();
         anyhow::ensure!(!members.contains(".member.getvpn"), "{members}");
         Ok(Some(()))
     })

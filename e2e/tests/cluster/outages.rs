@@ -41,10 +41,7 @@ impl Fixture<'_> {
             for copy in self.copies() {
                 let status =
                     self.namespace.json(&["groupmember", copy.group])?["status"].to_string();
-                ensure!(
-                    status.contains("PodCutOff") && status.contains(CAUSE),
-                    "{status}"
-                );
+                ensure!(status.contains("PodCutOff") && status.contains(CAUSE), "{status}");
             }
             Ok(Some(()))
         })
@@ -66,16 +63,12 @@ impl Fixture<'_> {
     fn delete_endpoints(&self) {
         for copy in self.copies() {
             let gone = &copy.servers[1].name;
-            self.namespace
-                .kubectl(&["delete", "pod", gone])
-                .expect("deleted");
+            self.namespace.kubectl(&["delete", "pod", gone]).expect("deleted");
         }
         let gone = self.on_node.servers[1].address.ip();
         Cluster::wait_for("the agent to remove the endpoint", TIMEOUT, || {
             let table = self.on_node.client.list_table("getvpn_pod_services")?;
-            let mut addresses = table
-                .split([' ', ',', '\n'])
-                .filter_map(|it| it.parse().ok());
+            let mut addresses = table.split([' ', ',', '\n']).filter_map(|it| it.parse().ok());
             Ok((!addresses.any(|it: std::net::IpAddr| it == gone)).then_some(()))
         })
         .expect("removed");
@@ -135,10 +128,7 @@ impl Fixture<'_> {
             std::fs::read(format!("/proc/{pid}/cmdline"))
                 .is_ok_and(|line| line.ends_with(b"--worker\0"))
         };
-        processes
-            .into_iter()
-            .map(|process| process.pid)
-            .find(is_worker)
+        processes.into_iter().map(|process| process.pid).find(is_worker)
     }
 
     fn kill_agent(&self) {
@@ -146,11 +136,7 @@ impl Fixture<'_> {
         let member = self.on_node.servers[0].member_pid();
         send_signal(agent, "-KILL");
         let killed_at = Instant::now();
-        let has_exited = || {
-            Ok(processes::ProcessRecord::from_pid(member)
-                .is_none()
-                .then_some(()))
-        };
+        let has_exited = || Ok(processes::ProcessRecord::from_pid(member).is_none().then_some(()));
         Cluster::wait_for("the member to exit", TIMEOUT, has_exited).expect("exited");
         self.on_node.wait_until_reachable("the agent killed");
         println!("the killed agent cost {:?}", killed_at.elapsed());
@@ -185,8 +171,7 @@ impl Fixture<'_> {
     fn roll_agents_without_key_server(&self) {
         self.without_loss("a rollout without key server", 2, || {
             let blocked = self.block_key_server();
-            self.system(&["rollout", "restart", AGENTS])
-                .expect("restarted");
+            self.system(&["rollout", "restart", AGENTS]).expect("restarted");
             self.wait_for_blocked_rollout("cannot register again");
             drop(blocked);
             self.wait_for_agents();
@@ -204,8 +189,7 @@ impl Fixture<'_> {
                 Ok(log.contains("keys_reset").then_some(()))
             })
             .expect("logged");
-            self.system(&["rollout", "restart", AGENTS])
-                .expect("restarted");
+            self.system(&["rollout", "restart", AGENTS]).expect("restarted");
             self.wait_for_agents();
         });
     }
@@ -242,16 +226,12 @@ mod alone {
         fixture.delete_endpoints();
         fixture.create_service();
         fixture.without_loss("a rollout without operator", 1, || {
-            fixture
-                .system(&["rollout", "restart", AGENTS])
-                .expect("restarted");
+            fixture.system(&["rollout", "restart", AGENTS]).expect("restarted");
             fixture.wait_for_agents();
         });
         fixture.without_loss("deleted agents", 1, || {
             let agents = "--selector=getvpn.dev/role=node-agent";
-            fixture
-                .system(&["delete", "pods", agents])
-                .expect("deleted");
+            fixture.system(&["delete", "pods", agents]).expect("deleted");
             fixture.wait_for_agents();
         });
         fixture.kill_agent();

@@ -39,19 +39,13 @@ fn bypass_pod_selected_by_labels_reaches_member_from_any_node() {
     namespace.apply(&server).expect("applied");
     namespace.apply(&client).expect("applied");
     edge.apply(&ingress_pod(NODES[1])).expect("applied");
-    let server = namespace
-        .wait_for_pod_ready("server", TIMEOUT)
-        .expect("ready");
-    namespace
-        .wait_for_pod_ready("client", TIMEOUT)
-        .expect("ready");
+    let server = namespace.wait_for_pod_ready("server", TIMEOUT).expect("ready");
+    namespace.wait_for_pod_ready("client", TIMEOUT).expect("ready");
     edge.wait_for_pod_ready("ingress", TIMEOUT).expect("ready");
     let failed_requests = |namespace: &Namespace<'_>, pod: &str, server: IpAddr| -> Value {
         let to = format!("{server}:8080");
         let command = ["probe", "tcp-get", &to, "1"];
-        let text = cluster
-            .exec(&namespace.name, pod, "main", &command)
-            .expect("the probe runs");
+        let text = cluster.exec(&namespace.name, pod, "main", &command).expect("the probe runs");
         let result: Value = serde_json::from_str(&text).expect("JSON");
         result["failed"].clone()
     };
@@ -74,32 +68,17 @@ fn bypass_pod_selected_by_labels_reaches_member_from_any_node() {
         "sourcePorts": ["8080"]
     }]}}"#;
     namespace
-        .kubectl(&[
-            "patch",
-            "groupmember",
-            "wan",
-            "--type=merge",
-            "-p",
-            bypass_patch,
-        ])
+        .kubectl(&["patch", "groupmember", "wan", "--type=merge", "-p", bypass_patch])
         .expect("accepted");
     // No wait is needed: TCP retransmits if the request arrives before the bypass is active.
     assert_eq!(failed_requests(&edge, "ingress", server), 0);
-    assert_eq!(
-        failed_requests(&namespace, "client", server),
-        0,
-        "members encrypt"
-    );
+    assert_eq!(failed_requests(&namespace, "client", server), 0, "members encrypt");
 
     let delete_ingress = ["delete", "pod", "ingress", "--wait"];
     edge.kubectl(&delete_ingress).expect("deleted");
     edge.apply(&ingress_pod(NODES[0])).expect("applied");
     edge.wait_for_pod_ready("ingress", TIMEOUT).expect("ready");
-    assert_eq!(
-        failed_requests(&edge, "ingress", server),
-        0,
-        "at another address"
-    );
+    assert_eq!(failed_requests(&edge, "ingress", server), 0, "at another address");
 
     // A node reaches its own pods from a source address that the group's rule covers.
     let wait_for_response = |to: &str| {
@@ -115,14 +94,9 @@ fn bypass_pod_selected_by_labels_reaches_member_from_any_node() {
     for pod in ["server", "client"] {
         let pod = namespace.json(&["pod", pod]).expect("a pod");
         let node = pod["status"]["hostIP"].as_str().expect("an address");
-        wait_for_response(&format!(
-            "{node}:{}",
-            service["spec"]["ports"][0]["nodePort"]
-        ));
+        wait_for_response(&format!("{node}:{}", service["spec"]["ports"][0]["nodePort"]));
     }
-    namespace
-        .kubectl(&["delete", "service", "server"])
-        .expect("deleted");
+    namespace.kubectl(&["delete", "service", "server"]).expect("deleted");
     edge.kubectl(&delete_ingress).expect("deleted");
     Cluster::wait_for("the port to close", TIMEOUT, || {
         let list = namespace.member_state("server")?["accessList"].to_string();

@@ -18,16 +18,11 @@ impl Fixture<'_> {
     fn wait_for_keys(&self, keying: &str, not: &[String]) -> Vec<String> {
         let check = || {
             let state = self.namespace.member_state("wan-client")?;
-            let keys = Vec::from_iter(
-                state["groups"][0]["trafficKeys"]
-                    .as_array()
-                    .into_iter()
-                    .flatten(),
-            );
+            let keys =
+                Vec::from_iter(state["groups"][0]["trafficKeys"].as_array().into_iter().flatten());
             let spis = Vec::from_iter(keys.iter().map(|it| it["spi"].to_string()));
-            let has_keying = keys
-                .iter()
-                .all(|it| (it["algorithm"] == "Aes256GcmPairs") == (keying == "Pairs"));
+            let has_keying =
+                keys.iter().all(|it| (it["algorithm"] == "Aes256GcmPairs") == (keying == "Pairs"));
             ensure!(
                 !spis.is_empty() && has_keying && spis.iter().all(|it| !not.contains(it)),
                 "{state}"
@@ -74,13 +69,10 @@ impl Fixture<'_> {
         let lines = metrics.lines().filter(|it| {
             it.contains("\"no_peer_key\"") || it.contains("\"authentication_failed\"")
         });
-        let counts = Vec::from_iter(lines.filter_map(|it| {
-            it.rsplit(' ')
-                .next()?
-                .trim_end_matches(".0")
-                .parse::<u64>()
-                .ok()
-        }));
+        let counts =
+            Vec::from_iter(lines.filter_map(|it| {
+                it.rsplit(' ').next()?.trim_end_matches(".0").parse::<u64>().ok()
+            }));
         assert!(!counts.is_empty(), "{metrics}");
         counts.iter().sum()
     }
@@ -101,21 +93,10 @@ mod alone {
                 plugin.run_until_ok(&["rekey", "wan", "--replace"]);
                 spis = fixture.wait_for_keys("Pairs", &spis);
             }
-            assert_eq!(
-                plugin.json(&["status"])["encryption"]["keying"],
-                json!(["Pairs"])
-            );
-            let edges = || {
-                Ok(plugin
-                    .run(&["edges"], None)
-                    .1
-                    .contains("pair keys")
-                    .then_some(()))
-            };
+            assert_eq!(plugin.json(&["status"])["encryption"]["keying"], json!(["Pairs"]));
+            let edges = || Ok(plugin.run(&["edges"], None).1.contains("pair keys").then_some(()));
             Cluster::wait_for("an edge with pair keys", TIMEOUT, edges).expect("counted");
-            fixture
-                .system(&["rollout", "restart", AGENTS])
-                .expect("restarted");
+            fixture.system(&["rollout", "restart", AGENTS]).expect("restarted");
             fixture.wait_for_agents();
             let operator = fixture.stop_operator();
             for copy in fixture.copies() {
@@ -134,20 +115,14 @@ mod alone {
         let cluster = Cluster::connect().expect("a cluster");
         let fixture = Fixture::new(&cluster, "e2e-pair-starts");
         let server = &fixture.copies()[1].servers[0];
-        let listener = run_in(&server.network.name, || {
-            Ok(TcpListener::bind("0.0.0.0:7000"))
-        })
-        .expect("its network")
-        .expect("a socket");
+        let listener = run_in(&server.network.name, || Ok(TcpListener::bind("0.0.0.0:7000")))
+            .expect("its network")
+            .expect("a socket");
         // The pod connects at once, and sends its TCP statistics. Only retransmitted SYNs count,
         // because the member's own connections are in the same network namespace.
         let address = server.address.ip().to_string();
-        let command = [
-            "sh",
-            "-c",
-            "nc $0 7000 -e grep ^TcpExt: /proc/net/netstat; exec sleep 60",
-            &address,
-        ];
+        let command =
+            ["sh", "-c", "nc $0 7000 -e grep ^TcpExt: /proc/net/netstat; exec sleep 60", &address];
         for (keying, count) in [("Group", 20), ("Pairs", 100)] {
             fixture.set_keying(keying);
             let start = |number| {
@@ -161,10 +136,7 @@ mod alone {
                 let (elapsed, (names, values)) =
                     (started.elapsed(), text.split_once('\n').expect("two lines"));
                 assert!(
-                    names
-                        .split(' ')
-                        .zip(values.split(' '))
-                        .any(|it| it == ("TCPSynRetrans", "0")),
+                    names.split(' ').zip(values.split(' ')).any(|it| it == ("TCPSynRetrans", "0")),
                     "{name}: {text}"
                 );
                 fixture
@@ -175,10 +147,7 @@ mod alone {
             };
             let mut times = Vec::from_iter((0..count).map(start));
             times.sort();
-            println!(
-                "{keying}: the median of {count} starts is {:?}",
-                times[count / 2]
-            );
+            println!("{keying}: the median of {count} starts is {:?}", times[count / 2]);
         }
         assert_eq!(Fixture::count_key_errors(server), 0);
     }
@@ -201,19 +170,11 @@ mod alone {
             for name in &names {
                 fixture
                     .namespace
-                    .apply(&member_pod(
-                        name,
-                        "on-nodes",
-                        NODES[0],
-                        &["sleep", "600"],
-                        "",
-                    ))
+                    .apply(&member_pod(name, "on-nodes", NODES[0], &["sleep", "600"], ""))
                     .expect("applied");
             }
             let pods = Vec::from_iter(
-                names
-                    .into_iter()
-                    .map(|it| Pod::attach(&fixture.namespace, it, NODES[0])),
+                names.into_iter().map(|it| Pod::attach(&fixture.namespace, it, NODES[0])),
             );
             capture.add_members(pods.iter().map(|it| it.address.ip()));
             let socket = run_in(&lagging.network.name, || Ok(UdpSocket::bind("0.0.0.0:0")))
@@ -226,8 +187,7 @@ mod alone {
             Cluster::wait_for("ten drops", TIMEOUT, are_dropped).expect("dropped");
             drop(resume);
             let resumed = Instant::now();
-            pods.iter()
-                .for_each(|it| lagging.wait_until_it_reaches(it.address));
+            pods.iter().for_each(|it| lagging.wait_until_it_reaches(it.address));
             println!("recovered after {:?}", resumed.elapsed());
         });
         fixture.check(capture);

@@ -25,25 +25,16 @@ type Connection = (usize, usize, u16);
 
 fn connections() -> impl Iterator<Item = Connection> {
     let pairs = (0..PODS.len()).flat_map(|from| (0..PODS.len()).map(move |to| (from, to)));
-    pairs
-        .filter(|(from, to)| from != to)
-        .flat_map(|(from, to)| PORTS.map(|port| (from, to, port)))
+    pairs.filter(|(from, to)| from != to).flat_map(|(from, to)| PORTS.map(|port| (from, to, port)))
 }
 
 fn measure(pods: &[EchoPod]) -> Vec<Connection> {
     std::thread::scope(|scope| {
         let attempt = |it @ (from, to, port): Connection| {
-            scope.spawn(move || {
-                pods[from]
-                    .reaches((pods[to].address, port).into())
-                    .then_some(it)
-            })
+            scope.spawn(move || pods[from].reaches((pods[to].address, port).into()).then_some(it))
         };
         let attempts = Vec::from_iter(connections().map(attempt));
-        attempts
-            .into_iter()
-            .filter_map(|it| it.join().expect("no panic"))
-            .collect()
+        attempts.into_iter().filter_map(|it| it.join().expect("no panic")).collect()
     })
 }
 
@@ -77,10 +68,7 @@ impl<'a> PluginPolicy<'a> {
             let apply = || cluster.apply("default", &object.to_string()).map(Some);
             Cluster::wait_for("the object to be accepted", TIMEOUT, apply).expect("applied");
         }
-        Self {
-            cluster,
-            definition,
-        }
+        Self { cluster, definition }
     }
 }
 
@@ -98,10 +86,9 @@ fn apply_policy(namespace: &Namespace<'_>, name: &str, spec: &Value) {
 /// Applies two random NetworkPolicies, and returns the connections that they allow.
 fn generate_policies(rng: &mut Rng, namespaces: &[&Namespace<'_>]) -> Vec<Connection> {
     let mut allowed = Vec::from_iter(connections());
-    for (name, direction, peers) in [
-        ("generated-in", "Ingress", "from"),
-        ("generated-out", "Egress", "to"),
-    ] {
+    for (name, direction, peers) in
+        [("generated-in", "Ingress", "from"), ("generated-out", "Egress", "to")]
+    {
         let subject = rng.below(3);
         let peer = (subject + 1 + rng.below(2)) % 3;
         let port = PORTS.get(rng.below(3)).copied();
@@ -111,11 +98,7 @@ fn generate_policies(rng: &mut Rng, namespaces: &[&Namespace<'_>]) -> Vec<Connec
         let spec = json!({ "podSelector": select(subject), "policyTypes": [direction], direction.to_lowercase(): [rule] });
         apply_policy(namespaces[PODS[subject].1], name, &spec);
         allowed.retain(|&(from, to, used)| {
-            let (local, remote) = if direction == "Ingress" {
-                (to, from)
-            } else {
-                (from, to)
-            };
+            let (local, remote) = if direction == "Ingress" { (to, from) } else { (from, to) };
             local != subject || (remote == peer && port.is_none_or(|it| it == used))
         });
     }
@@ -148,16 +131,12 @@ mod alone {
         let pods =
             &EchoPod::start([0, 1, 2].map(|it| (namespaces[PODS[it].1], PODS[it].0, it % 2)));
         for pod in pods {
-            let listener = run_in(&pod.network.name, || {
-                Ok(TcpListener::bind(("0.0.0.0", PORTS[1])))
-            });
+            let listener =
+                run_in(&pod.network.name, || Ok(TcpListener::bind(("0.0.0.0", PORTS[1]))));
             let listener = listener.expect("inside").expect("a free port");
             std::thread::spawn(move || listener.incoming().for_each(drop));
         }
-        group
-            .home
-            .wait_for_group_ready("g", TIMEOUT)
-            .expect("ready");
+        group.home.wait_for_group_ready("g", TIMEOUT).expect("ready");
         let first_seed =
             std::env::var("GETVPN_MATRIX_SEED").map_or(0, |it| it.parse().expect("a seed"));
         for seed in first_seed..first_seed + 6 {
@@ -183,10 +162,7 @@ mod alone {
                 // A plugin's policy denies one more connection.
                 4 => {
                     let (_, server, _) = allowed.remove(rng.below(allowed.len()));
-                    (
-                        Some(calico(&format!("app == '{}'", PODS[server].0))),
-                        Some("/e2e-rule`"),
-                    )
+                    (Some(calico(&format!("app == '{}'", PODS[server].0))), Some("/e2e-rule`"))
                 }
                 // A plugin whose resources getvpn does not know allows one more.
                 _ => {
@@ -207,11 +183,7 @@ mod alone {
                         std::thread::sleep(std::time::Duration::from_millis(500));
                     }
                 });
-                let timeout = if reason.is_some() {
-                    "--timeout=45s"
-                } else {
-                    "--timeout=200s"
-                };
+                let timeout = if reason.is_some() { "--timeout=45s" } else { "--timeout=200s" };
                 let result = group.run("protect", namespaces, &[timeout]);
                 is_done.store(true, Ordering::Relaxed);
                 result
@@ -231,9 +203,7 @@ mod alone {
             }
             drop((network, plugin_policy));
             for namespace in namespaces {
-                namespace
-                    .kubectl(&["delete", "networkpolicies", "--all"])
-                    .expect("deleted");
+                namespace.kubectl(&["delete", "networkpolicies", "--all"]).expect("deleted");
             }
         }
     }
@@ -245,12 +215,7 @@ mod alone {
         let namespace = &Namespace::new(&cluster, "e2e-plugin").expect("a namespace");
         let group = SharedGroup::new(&cluster, "e2e-plugin-keys", &[namespace]);
         let [client, server] = EchoPod::start([(namespace, "client", 0), (namespace, "server", 1)]);
-        group.expect(
-            "protect",
-            &[namespace],
-            &["--rehearse"],
-            (0, "found nothing"),
-        );
+        group.expect("protect", &[namespace], &["--rehearse"], (0, "found nothing"));
         let selects_all = json!({ "endpointSelector": {}, "appliedTo": [{ "podSelector": {} }] });
         let kinds = (PLUGIN_POLICY_RESOURCES.iter())
             .flat_map(|(group, plurals)| plurals.iter().map(move |plural| (*group, *plural)));
@@ -270,22 +235,13 @@ mod alone {
         let policy = PluginPolicy::create(&cluster, "cilium.io", plural, &selects_all);
         group.expect("protect", &[namespace], &[], (2, "cilium.io/e2e-rule"));
         // The label and GitOps do without the command, so the operator must wait too.
-        let patch = [
-            "patch",
-            MEMBER,
-            "--type=merge",
-            "-p",
-            r#"{"spec":{"rehearsal":"Disabled"}}"#,
-        ];
+        let patch = ["patch", MEMBER, "--type=merge", "-p", r#"{"spec":{"rehearsal":"Disabled"}}"#];
         namespace.kubectl(&patch).expect("patched");
         wait_for_condition(namespace, MEMBER, "Migrated", "InboundOnly: these policies");
         group.expect(
             "protect",
             &[namespace],
-            &[
-                "--ignore-plugin-policy",
-                &format!("{}/e2e-rule", policy.definition),
-            ],
+            &["--ignore-plugin-policy", &format!("{}/e2e-rule", policy.definition)],
             (0, "is encrypted"),
         );
         group.patch(&json!({ "ignorePluginPolicies": null }));
@@ -312,18 +268,9 @@ mod alone {
         client.wait_until_it_reaches(server.server());
 
         let later = json!({ "apiVersion": "cilium.io/v1", "kind": imitated_kind(plural), "metadata": { "name": "later" } });
-        let arguments = [
-            "create",
-            "--dry-run=server",
-            "--warnings-as-errors",
-            "-f",
-            "-",
-        ];
+        let arguments = ["create", "--dry-run=server", "--warnings-as-errors", "-f", "-"];
         let warning = cluster.kubectl_with_input(&arguments, &later.to_string());
-        assert!(
-            format!("{warning:?}").contains("flowAnnouncements"),
-            "{warning:?}"
-        );
+        assert!(format!("{warning:?}").contains("flowAnnouncements"), "{warning:?}");
     }
 
     #[test]
@@ -352,10 +299,7 @@ mod alone {
         namespace.apply(&manifests).expect("applied");
         group.expect("protect", &[namespace], &flags, (0, "is encrypted"));
         assert!(client.reaches(server.server()) && !server.reaches(client.server()));
-        let conditions = namespace
-            .json(&[MEMBER])
-            .expect("a GroupMember")
-            .to_string();
+        let conditions = namespace.json(&[MEMBER]).expect("a GroupMember").to_string();
         assert!(!conditions.contains("PluginPolicies"), "{conditions}");
     }
 
@@ -385,11 +329,8 @@ mod alone {
         let responses = load::start_udp_flow(&client.network, server.server());
         responses.recv_timeout(TIMEOUT).expect("a response");
         assert!(client.reaches(server.server()));
-        let _network = NodeFilter::new(
-            &cluster,
-            "e2e_raw",
-            &format!("tcp dport {} drop", load::PORT),
-        );
+        let _network =
+            NodeFilter::new(&cluster, "e2e_raw", &format!("tcp dport {} drop", load::PORT));
         assert!(!client.reaches(server.server()));
     }
 }

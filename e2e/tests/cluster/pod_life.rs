@@ -16,20 +16,10 @@ fn sidecar_supports_jobs_init_and_ephemeral_containers_and_fast_deletion() {
     let namespace = Namespace::new(&cluster, "e2e-pod-life").expect("a namespace");
     namespace.apply(&group_manifest("wan", 1)).expect("applied");
     namespace
-        .apply(&member_pod(
-            "server",
-            "wan",
-            NODES[0],
-            &["probe", "tcp-serve", "8080"],
-            "",
-        ))
+        .apply(&member_pod("server", "wan", NODES[0], &["probe", "tcp-serve", "8080"], ""))
         .expect("applied");
-    namespace
-        .wait_for_group_ready("wan", TIMEOUT)
-        .expect("key servers");
-    let server = namespace
-        .wait_for_pod_ready("server", TIMEOUT)
-        .expect("ready");
+    namespace.wait_for_group_ready("wan", TIMEOUT).expect("key servers");
+    let server = namespace.wait_for_pod_ready("server", TIMEOUT).expect("ready");
 
     // The Job's init container connects to a member, which only succeeds if its traffic is already
     // encrypted.
@@ -53,17 +43,10 @@ spec:
         ))
         .expect("applied");
     namespace
-        .kubectl(&[
-            "wait",
-            "--for=condition=Complete",
-            "job/once",
-            "--timeout=400s",
-        ])
+        .kubectl(&["wait", "--for=condition=Complete", "job/once", "--timeout=400s"])
         .expect("the Job completes with its sidecar");
     for container in ["first", "main"] {
-        let log = namespace
-            .kubectl(&["logs", "job/once", "-c", container])
-            .expect("a log");
+        let log = namespace.kubectl(&["logs", "job/once", "-c", container]).expect("a log");
         assert!(log.contains("\"failed\":0"), "{container}: {log}");
     }
 
@@ -81,9 +64,7 @@ spec:
         ])
         .expect("an ephemeral container");
     Cluster::wait_for("the ephemeral container", TIMEOUT, || {
-        cluster
-            .exec(&namespace.name, "server", "debug", &["true"])
-            .map(Some)
+        cluster.exec(&namespace.name, "server", "debug", &["true"]).map(Some)
     })
     .expect("the ephemeral container runs");
 
@@ -99,22 +80,12 @@ spec:
     })
     .expect("no member is registered");
 
-    let count = if std::env::var_os("GETVPN_FULL").is_some() {
-        30
-    } else {
-        12
-    };
+    let count = if std::env::var_os("GETVPN_FULL").is_some() { 30 } else { 12 };
     let start_time = Instant::now();
     for number in 0..count {
         let node = NODES[number % NODES.len()];
         namespace
-            .apply(&member_pod(
-                &format!("storm-{number}"),
-                "wan",
-                node,
-                &["sleep", "86400"],
-                "",
-            ))
+            .apply(&member_pod(&format!("storm-{number}"), "wan", node, &["sleep", "86400"], ""))
             .expect("applied");
     }
     namespace
@@ -128,15 +99,10 @@ spec:
             "--timeout=400s",
         ])
         .expect("all are ready");
-    println!(
-        "{count} pods at once: all ready after {:.1} s",
-        start_time.elapsed().as_secs_f64()
-    );
+    println!("{count} pods at once: all ready after {:.1} s", start_time.elapsed().as_secs_f64());
     Cluster::wait_for("all to be registered", TIMEOUT, || {
         let object = namespace.json(&["getvpngroup", "wan"])?;
-        let registered = object["status"]["members"]["registered"]
-            .as_u64()
-            .unwrap_or(0);
+        let registered = object["status"]["members"]["registered"].as_u64().unwrap_or(0);
         Ok((registered >= count as u64).then_some(()))
     })
     .expect("registered");
@@ -155,13 +121,7 @@ fn pod_waiting_for_key_servers_gets_event_and_starts_automatically() {
     );
     namespace.apply(&group).expect("applied");
     namespace
-        .apply(&member_pod(
-            "client",
-            "wan",
-            NODES[0],
-            &["sleep", "86400"],
-            "",
-        ))
+        .apply(&member_pod("client", "wan", NODES[0], &["sleep", "86400"], ""))
         .expect("applied");
     let event = Cluster::wait_for("an Event on the pod", TIMEOUT, || {
         let events = namespace.json(&[
@@ -176,14 +136,9 @@ fn pod_waiting_for_key_servers_gets_event_and_starts_automatically() {
     let message = event["message"].as_str().expect("a message");
     println!("{message}");
     assert_eq!(event["type"], "Warning");
-    assert!(
-        message.contains("no keys for group 100 yet: KeyServerUnreachable"),
-        "{message}"
-    );
+    assert!(message.contains("no keys for group 100 yet: KeyServerUnreachable"), "{message}");
     let label_node = |change: &str| {
-        cluster
-            .kubectl(&["label", "node", NODES[0], "--overwrite", change])
-            .expect("labelled")
+        cluster.kubectl(&["label", "node", NODES[0], "--overwrite", change]).expect("labelled")
     };
     label_node(&format!("{label}=yes"));
     let started = namespace.wait_for_pod_ready("client", TIMEOUT);

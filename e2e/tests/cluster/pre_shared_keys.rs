@@ -32,10 +32,7 @@ fn run_shell(namespace: &Namespace<'_>, commands: &str) {
     let output = Command::new("sh")
         .args(["-e", "-c", &format!("{SHELL_PRELUDE}{commands}")])
         .current_dir(directory.path())
-        .env(
-            "KUBECTL",
-            e2e_cluster::kubectl::kubectl_path(paths).expect("kubectl"),
-        )
+        .env("KUBECTL", e2e_cluster::kubectl::kubectl_path(paths).expect("kubectl"))
         .env("KUBECONFIG", paths.kubeconfig())
         .output()
         .expect("a shell");
@@ -46,9 +43,7 @@ fn run_shell(namespace: &Namespace<'_>, commands: &str) {
 /// Starts a member pod that runs a TCP server.
 fn start_server(namespace: &Namespace<'_>, name: &str, node: &str) {
     let command = ["probe", "tcp-serve", "8080"];
-    namespace
-        .apply(&member_pod(name, "branches", node, &command, ""))
-        .expect("applied");
+    namespace.apply(&member_pod(name, "branches", node, &command, "")).expect("applied");
 }
 
 /// Sends 20 requests from the pod `from` to the address `to`, and asserts that all succeed.
@@ -56,12 +51,7 @@ fn assert_reachable(namespace: &Namespace<'_>, from: &str, to: IpAddr) {
     let to = format!("{to}:8080");
     let text = namespace
         .cluster
-        .exec(
-            &namespace.name,
-            from,
-            "main",
-            &["probe", "tcp-get", &to, "20"],
-        )
+        .exec(&namespace.name, from, "main", &["probe", "tcp-get", &to, "20"])
         .expect("the probe runs");
     let result: Value = serde_json::from_str(&text).expect("JSON");
     assert_eq!(result["failed"], 0, "{from}: {result}");
@@ -76,17 +66,13 @@ fn replace_key(namespace: &Namespace<'_>, commands: &str) {
     };
     let before = version().expect("the key server's Secret");
     run_shell(namespace, commands);
-    Cluster::wait_for(
-        "the operator to copy the key to the key server's Secret",
-        TIMEOUT,
-        || Ok((version()? != before).then_some(())),
-    )
+    Cluster::wait_for("the operator to copy the key to the key server's Secret", TIMEOUT, || {
+        Ok((version()? != before).then_some(()))
+    })
     .expect("the key is copied");
     // Annotate the pod so that the kubelet refreshes its Secret volumes immediately instead of
     // after about a minute.
-    namespace
-        .kubectl(&["annotate", "pod", "branches-ks-0", "e2e=another-key"])
-        .expect("annotated");
+    namespace.kubectl(&["annotate", "pod", "branches-ks-0", "e2e=another-key"]).expect("annotated");
     Cluster::wait_for("the key server to load the key", TIMEOUT, || {
         let log = namespace.kubectl(&["logs", "branches-ks-0"])?;
         let mut lines = log.lines();
@@ -113,9 +99,7 @@ fn pods_register_with_pre_shared_key_before_and_after_rotation() {
         .replace("keyServers: {}", "keyServers: { replicas: 1 }");
     let plain = group_manifest("branches", 1);
     let (_, others) = plain.split_once("---\n").expect("more than a group");
-    namespace
-        .apply(&format!("{branches}---\n{others}"))
-        .expect("applied");
+    namespace.apply(&format!("{branches}---\n{others}")).expect("applied");
     start_server(&namespace, "left", NODES[0]);
     start_server(&namespace, "right", NODES[1]);
     let [left, right] =
@@ -126,16 +110,11 @@ fn pods_register_with_pre_shared_key_before_and_after_rotation() {
 
     replace_key(&namespace, replace);
     start_server(&namespace, "late", NODES[0]);
-    let late = namespace
-        .wait_for_pod_ready("late", TIMEOUT)
-        .expect("ready");
+    let late = namespace.wait_for_pod_ready("late", TIMEOUT).expect("ready");
     watch.add_members([late]);
     assert_reachable(&namespace, "late", right);
     let captured = watch.finish().expect("a complete capture");
-    println!(
-        "{} ESP packets, {} unencrypted",
-        captured.esp, captured.plaintext
-    );
+    println!("{} ESP packets, {} unencrypted", captured.esp, captured.plaintext);
     assert!(captured.esp > 100, "{captured:?}");
     assert_eq!(captured.plaintext, 0, "{captured:?}");
 }

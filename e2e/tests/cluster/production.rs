@@ -33,9 +33,7 @@ fn tier_names(placement: &str) -> [String; 3] {
 /// `caller` and may call DNS and the application's ports.
 fn create_namespace<'a>(cluster: &'a Cluster, name: &str, caller: &str) -> Namespace<'a> {
     let namespace = Namespace::new(cluster, name).expect("a namespace");
-    cluster
-        .kubectl(&["label", "namespace", name, "getvpn.dev/injection-"])
-        .expect("labelled");
+    cluster.kubectl(&["label", "namespace", name, "getvpn.dev/injection-"]).expect("labelled");
     let ports = json!([{ "port": load::PORT }, { "port": INTERNAL_PORT }, { "port": 53, "protocol": "UDP" }]);
     let policies = format!(
         "apiVersion: networking.k8s.io/v1
@@ -65,9 +63,8 @@ fn create_application<'a>(cluster: &'a Cluster, placement: &str) -> [Namespace<'
             0 => (HOME, load::PORT, NODES[0]),
             _ => (&*names[tier - 1], INTERNAL_PORT, NODES[1]),
         };
-        let upstream = names
-            .get(tier + 1)
-            .map_or(String::new(), |name| format!(", 'app.{name}:80'"));
+        let upstream =
+            names.get(tier + 1).map_or(String::new(), |name| format!(", 'app.{name}:80'"));
         let namespace = create_namespace(cluster, &names[tier], caller);
         let manifests = format!(
             "apiVersion: apps/v1
@@ -100,18 +97,11 @@ spec: {{ selector: {{ app: app }}, ports: [{{ port: 80, targetPort: {port} }}] }
 
 fn service_address(tier: &Namespace<'_>) -> SocketAddr {
     let address = tier.json(&["service", "app"]).expect("the Service")["spec"]["clusterIP"].take();
-    (
-        serde_json::from_value::<IpAddr>(address).expect("an address"),
-        80,
-    )
-        .into()
+    (serde_json::from_value::<IpAddr>(address).expect("an address"), 80).into()
 }
 
 fn first_pod(tier: &Namespace<'_>) -> String {
-    let pods = tier
-        .cluster
-        .items(&["-n", &tier.name, "pods", "-l", "app=app"])
-        .expect("listed");
+    let pods = tier.cluster.items(&["-n", &tier.name, "pods", "-l", "app=app"]).expect("listed");
     pods.iter()
         .find(|pod| pod["metadata"]["deletionTimestamp"].is_null())
         .and_then(|pod| pod["metadata"]["name"].as_str())
@@ -120,12 +110,8 @@ fn first_pod(tier: &Namespace<'_>) -> String {
 }
 
 fn assert_denied(from: &PodNetns, to: SocketAddr) {
-    let result = run_in(&from.name, || {
-        Ok(TcpStream::connect_timeout(&to, Duration::from_secs(1)))
-    });
-    result
-        .expect("the pod's network")
-        .expect_err("no NetworkPolicy allows this connection");
+    let result = run_in(&from.name, || Ok(TcpStream::connect_timeout(&to, Duration::from_secs(1))));
+    result.expect("the pod's network").expect_err("no NetworkPolicy allows this connection");
 }
 
 /// Runs `action`, and waits until a member has none of its earlier traffic keys.
@@ -149,42 +135,24 @@ fn upgrade(home: &Namespace<'_>, sidecar_tiers: &[Namespace<'_>]) {
     let cluster = home.cluster;
     let revision = format!("r{}", runtime::clock::since_epoch().as_secs());
     let label = format!("--set=commonLabels.revision={revision}");
-    helm(
-        cluster,
-        &[
-            "upgrade",
-            "getvpn",
-            &chart_path("getvpn"),
-            "--reuse-values",
-            &label,
-        ],
-    )
-    .expect("upgraded");
+    helm(cluster, &["upgrade", "getvpn", &chart_path("getvpn"), "--reuse-values", &label])
+        .expect("upgraded");
     for workload in ["deployment/getvpn-operator", "daemonset/getvpn-node-agent"] {
-        cluster
-            .wait_for_rollout(OPERATOR_NAMESPACE, workload, TIMEOUT)
-            .expect("replaced");
+        cluster.wait_for_rollout(OPERATOR_NAMESPACE, workload, TIMEOUT).expect("replaced");
     }
     patch_group(
         home,
         &json!({ "keyServers": { "podMetadata": { "labels": { "revision": revision } } } }),
     );
     for tier in sidecar_tiers {
-        tier.kubectl(&["rollout", "restart", "deployment/app"])
-            .expect("restarted");
+        tier.kubectl(&["rollout", "restart", "deployment/app"]).expect("restarted");
     }
     Cluster::wait_for("new key servers", TIMEOUT, || {
-        Ok((cluster
-            .items(&["-n", HOME, "pods", "-l", "revision"])?
-            .len()
-            == 3)
-            .then_some(()))
+        Ok((cluster.items(&["-n", HOME, "pods", "-l", "revision"])?.len() == 3).then_some(()))
     })
     .expect("replaced");
     for tier in sidecar_tiers {
-        cluster
-            .wait_for_rollout(&tier.name, "deployment/app", TIMEOUT)
-            .expect("replaced");
+        cluster.wait_for_rollout(&tier.name, "deployment/app", TIMEOUT).expect("replaced");
     }
 }
 
@@ -193,27 +161,17 @@ fn assert_idle_connection_survives_switch_to_plaintext([front, shop, _]: &[Names
     let [client_netns, server_netns] = [front, shop].map(|tier| {
         PodNetns::attach(tier.cluster, &tier.name, &first_pod(tier)).expect("its network")
     });
-    let address = shop
-        .wait_for_pod_ready(&first_pod(shop), TIMEOUT)
-        .expect("ready");
+    let address = shop.wait_for_pod_ready(&first_pod(shop), TIMEOUT).expect("ready");
     let address = SocketAddr::new(address, load::PORT);
     let listener = run_in(&server_netns.name, || Ok(TcpListener::bind(address)));
     let listener = listener.expect("its network").expect("a server");
     let mut client = load::connect(&client_netns.name, address).expect("connected");
     let (mut server, _) = listener.accept().expect("accepted");
 
-    let (member, patch) = (
-        "groupmember/protected",
-        r#"{"spec":{"direction":"InboundOnly"}}"#,
-    );
-    shop.kubectl(&["patch", member, "--type=merge", "-p", patch])
-        .expect("patched");
-    for condition in [
-        "jsonpath={.status.migration.step}=InboundOnly",
-        "condition=Migrated",
-    ] {
-        shop.kubectl(&["wait", member, "--for", condition, "--timeout=400s"])
-            .expect("migrated");
+    let (member, patch) = ("groupmember/protected", r#"{"spec":{"direction":"InboundOnly"}}"#);
+    shop.kubectl(&["patch", member, "--type=merge", "-p", patch]).expect("patched");
+    for condition in ["jsonpath={.status.migration.step}=InboundOnly", "condition=Migrated"] {
+        shop.kubectl(&["wait", member, "--for", condition, "--timeout=400s"]).expect("migrated");
     }
     server.write_all(b"!").expect("sent");
     client.read_exact(&mut [0]).expect(&shop.name);
@@ -221,8 +179,7 @@ fn assert_idle_connection_survives_switch_to_plaintext([front, shop, _]: &[Names
 
 fn patch_group(home: &Namespace<'_>, spec: &Value) {
     let patch = json!({ "spec": spec }).to_string();
-    home.kubectl(&["patch", "getvpngroup/all", "--type=merge", "-p", &patch])
-        .expect("patched");
+    home.kubectl(&["patch", "getvpngroup/all", "--type=merge", "-p", &patch]).expect("patched");
 }
 
 mod alone {
@@ -234,24 +191,12 @@ mod alone {
         assert_eq!(CLUSTER_CONFIG.like, ClusterFlavor::Production);
         let cluster = Cluster::connect().expect("a cluster");
         let home = create_namespace(&cluster, HOME, HOME);
-        home.apply(&member_pod(
-            "ingress",
-            "none",
-            NODES[1],
-            &["sleep", "3600"],
-            "",
-        ))
-        .expect("applied");
+        home.apply(&member_pod("ingress", "none", NODES[1], &["sleep", "3600"], ""))
+            .expect("applied");
         let applications = PLACEMENTS.map(|placement| create_application(&cluster, placement));
         let [with_sidecars, with_agents] = &applications;
         with_agents[0]
-            .apply(&member_pod(
-                "evicted",
-                "none",
-                NODES[1],
-                &["sleep", "3600"],
-                "",
-            ))
+            .apply(&member_pod("evicted", "none", NODES[1], &["sleep", "3600"], ""))
             .expect("applied");
         home.wait_for_pod_ready("ingress", TIMEOUT).expect("ready");
         let ingress = PodNetns::attach(&cluster, HOME, "ingress").expect("its network");
@@ -270,11 +215,9 @@ mod alone {
         let front = PodNetns::attach(&cluster, &with_agents[0].name, &first_pod(&with_agents[0]))
             .expect("its network");
         // Pods inherit this setting from the nodes of most distributions.
-        run_in(&front.name, || {
-            Ok(std::fs::write("/proc/sys/net/ipv4/conf/all/rp_filter", "1"))
-        })
-        .expect("its network")
-        .expect("written");
+        run_in(&front.name, || Ok(std::fs::write("/proc/sys/net/ipv4/conf/all/rp_filter", "1")))
+            .expect("its network")
+            .expect("written");
         let sockets = processes::run(processes::build_netns_command(&front.name, "ss").arg("-tn"))
             .expect("listed");
         assert!(
@@ -285,10 +228,7 @@ mod alone {
         let plugin = Plugin::new(&home);
         let report = plugin.json(&["preflight", "default"]);
         assert_eq!(report["cluster"]["networkPlugins"], json!(["Flannel"]));
-        assert_eq!(
-            report["findings"][0]["reason"], "PodSecurityForbids",
-            "{report}"
-        );
+        assert_eq!(report["findings"][0]["reason"], "PodSecurityForbids", "{report}");
         let run = |command: &str| {
             let (code, output, error) = plugin.run(&Vec::from_iter(command.split(' ')), None);
             assert_eq!(code, 0, "{command}: {output}{error}");
@@ -308,16 +248,10 @@ mod alone {
         let capture = ClusterCapture::start(&cluster, &*NODES).expect("captures");
         // Include pods that do not exist yet. Only kubelet probes may use the port unencrypted.
         capture.expect_encrypted_port(INTERNAL_PORT);
-        capture.ignore_sources(
-            CLUSTER_CONFIG
-                .nodes()
-                .iter()
-                .map(|node| node.primary().gateway),
-        );
+        capture.ignore_sources(CLUSTER_CONFIG.nodes().iter().map(|node| node.primary().gateway));
         for tier in applications.iter().flatten() {
-            capture.add_members([tier
-                .wait_for_pod_ready(&first_pod(tier), TIMEOUT)
-                .expect("ready")]);
+            capture
+                .add_members([tier.wait_for_pod_ready(&first_pod(tier), TIMEOUT).expect("ready")]);
         }
         assert_denied(&front, service_address(&with_agents[2]));
         plugin.run_until_ok(&["connectivity-test", "--members=4"]);
@@ -336,25 +270,16 @@ mod alone {
             load.check("rekey");
         }
         let evicted = crds::pod::identity("evicted", &with_agents[0].name);
-        replace_keys(&with_sidecars[0], || {
-            plugin.change_membership(&["evict", "all", &evicted])
-        });
+        replace_keys(&with_sidecars[0], || plugin.change_membership(&["evict", "all", &evicted]));
         load.check("eviction");
-        with_agents[0]
-            .kubectl(&["delete", "pod", "evicted"])
-            .expect("deleted");
+        with_agents[0].kubectl(&["delete", "pod", "evicted"]).expect("deleted");
         upgrade(&home, with_sidecars);
         load.check("upgrade");
         let counts = capture.finish().expect("a complete capture");
         println!("{counts:?}");
         assert!(counts.esp > 1000 && counts.plaintext == 0);
 
-        applications
-            .iter()
-            .for_each(assert_idle_connection_survives_switch_to_plaintext);
-        run(&format!(
-            "unprotect namespace {}",
-            PLACEMENTS.map(tier_names).concat().join(" ")
-        ));
+        applications.iter().for_each(assert_idle_connection_survives_switch_to_plaintext);
+        run(&format!("unprotect namespace {}", PLACEMENTS.map(tier_names).concat().join(" ")));
     }
 }

@@ -43,15 +43,10 @@ spec: {{ selector: {{ app: app }}, ports: [{{ port: 80, targetPort: 8080 }}] }}
 /// Waits until the application has exactly one pod, and returns its name and address.
 fn wait_for_single_pod(namespace: &Namespace<'_>) -> (String, IpAddr) {
     Cluster::wait_for("one pod", TIMEOUT, || {
-        let pods = namespace
-            .cluster
-            .items(&["-n", &namespace.name, "pods", "-l", "app=app"])?;
+        let pods = namespace.cluster.items(&["-n", &namespace.name, "pods", "-l", "app=app"])?;
         let [pod] = &pods[..] else { return Ok(None) };
         Ok(Some((
-            pod["metadata"]["name"]
-                .as_str()
-                .unwrap_or_default()
-                .to_owned(),
+            pod["metadata"]["name"].as_str().unwrap_or_default().to_owned(),
             parse_pod_ip(pod)?,
         )))
     })
@@ -69,10 +64,7 @@ fn wait_until_reachable(from: &Namespace<'_>, to: &Namespace<'_>) {
                 "main",
                 &["probe", "tcp-get", &service, count],
             )?;
-            ensure!(
-                serde_json::from_str::<Value>(&result)?["failed"] == 0,
-                "{result}"
-            );
+            ensure!(serde_json::from_str::<Value>(&result)?["failed"] == 0, "{result}");
         }
         Ok(Some(()))
     })
@@ -92,41 +84,23 @@ fn protect_encrypts_running_applications_and_unprotect_reverts() {
     };
     for (namespace, node) in [(&web, NODES[0]), (&db, NODES[1])] {
         label(namespace, "getvpn.dev/injection-");
-        namespace
-            .apply(&application_manifest(node))
-            .expect("applied");
+        namespace.apply(&application_manifest(node)).expect("applied");
     }
     wait_until_reachable(&web, &db);
     let before = wait_for_single_pod(&db);
     let (plugin, group) = (Plugin::new(&web), format!("{SIDECAR_NAMESPACE}/all"));
     let protect = |extra_args: &[&str]| {
         plugin.run(
-            &[
-                &[
-                    "protect",
-                    "namespace",
-                    "--hold-seconds=1",
-                    "--group",
-                    &group,
-                ],
-                extra_args,
-            ]
-            .concat(),
+            &[&["protect", "namespace", "--hold-seconds=1", "--group", &group], extra_args]
+                .concat(),
             None,
         )
     };
 
     label(&db, &format!("{POD_SECURITY_LABEL}=baseline"));
-    let (code, _, error) = protect(&[
-        SIDECAR_NAMESPACE,
-        NODE_AGENT_NAMESPACE,
-        "--placement",
-        "sidecar",
-    ]);
-    assert!(
-        code == 2 && error.contains("Pod Security `baseline`"),
-        "{code}: {error}"
-    );
+    let (code, _, error) =
+        protect(&[SIDECAR_NAMESPACE, NODE_AGENT_NAMESPACE, "--placement", "sidecar"]);
+    assert!(code == 2 && error.contains("Pod Security `baseline`"), "{code}: {error}");
     let created = web.json(&["getvpngroups"]).expect("listed");
     assert_eq!(created["items"], json!([]));
 
@@ -136,14 +110,10 @@ fn protect_encrypts_running_applications_and_unprotect_reverts() {
             "labels": { "getvpn.dev/inject": "disabled" },
             "annotations": { "getvpn.dev/opted-out-by": "unprotect" },
         } });
-        db.kubectl(&["patch", "pod", &before.0, "-p", &patch.to_string()])
-            .expect("patched");
+        db.kubectl(&["patch", "pod", &before.0, "-p", &patch.to_string()]).expect("patched");
     };
     leave_opt_out();
-    for arguments in [
-        &[SIDECAR_NAMESPACE, "--placement", "sidecar"][..],
-        &[NODE_AGENT_NAMESPACE],
-    ] {
+    for arguments in [&[SIDECAR_NAMESPACE, "--placement", "sidecar"][..], &[NODE_AGENT_NAMESPACE]] {
         let (code, output, error) = protect(arguments);
         assert_eq!(code, 0, "{output}{error}");
         let unprotected_pods = cluster.items(&[
@@ -154,10 +124,7 @@ fn protect_encrypts_running_applications_and_unprotect_reverts() {
             "!getvpn.dev/role",
             "--field-selector=status.phase=Running",
         ]);
-        assert!(
-            unprotected_pods.expect("listed").is_empty(),
-            "an old pod still sends unencrypted"
-        );
+        assert!(unprotected_pods.expect("listed").is_empty(), "an old pod still sends unencrypted");
     }
     assert_eq!(
         wait_for_single_pod(&db),
@@ -169,56 +136,28 @@ fn protect_encrypts_running_applications_and_unprotect_reverts() {
     wait_until_reachable(&web, &db);
     wait_until_reachable(&db, &web);
     let captured = watch.counts();
-    assert!(
-        captured.esp > 200 && captured.plaintext == 0,
-        "{captured:?}"
-    );
+    assert!(captured.esp > 200 && captured.plaintext == 0, "{captured:?}");
     let test_output = plugin.run_until_ok(&["connectivity-test", "all"]);
-    assert!(
-        test_output.contains(&format!("{NODE_AGENT_NAMESPACE}/{}", before.0)),
-        "{test_output}"
-    );
+    assert!(test_output.contains(&format!("{NODE_AGENT_NAMESPACE}/{}", before.0)), "{test_output}");
     // The plugin finds the group from a namespace that has joined it.
     let tenant = Plugin::new(&db);
     let services = &tenant.json(&["connectivity-test"])["services"];
-    assert_eq!(
-        services[0]["to"],
-        format!("Service {SIDECAR_NAMESPACE}/app")
-    );
-    assert_eq!(
-        [&services[0]["answered"], &services[1]["answered"]],
-        [true, true]
-    );
+    assert_eq!(services[0]["to"], format!("Service {SIDECAR_NAMESPACE}/app"));
+    assert_eq!([&services[0]["answered"], &services[1]["answered"]], [true, true]);
     let members = &tenant.json(&["status"])["group"]["groupMembers"];
-    assert_eq!(
-        members[0]["metadata"]["name"],
-        format!("{NODE_AGENT_NAMESPACE}/protected")
-    );
+    assert_eq!(members[0]["metadata"]["name"], format!("{NODE_AGENT_NAMESPACE}/protected"));
     let explain = || {
-        tenant.json(&[
-            "explain",
-            &format!("{SIDECAR_NAMESPACE}/deployment/app"),
-            "service/app",
-        ])[0]
+        tenant.json(&["explain", &format!("{SIDECAR_NAMESPACE}/deployment/app"), "service/app"])[0]
             .take()
     };
-    assert_eq!(
-        explain()["to"],
-        format!("{NODE_AGENT_NAMESPACE}/{}", before.0)
-    );
-    assert_eq!(
-        explain()["result"],
-        "rule `members` of `all` encrypts it with pair keys"
-    );
+    assert_eq!(explain()["to"], format!("{NODE_AGENT_NAMESPACE}/{}", before.0));
+    assert_eq!(explain()["result"], "rule `members` of `all` encrypts it with pair keys");
 
     plugin.run_until_ok(&["unprotect", "namespace", NODE_AGENT_NAMESPACE]);
     wait_until_reachable(&web, &db);
     wait_until_reachable(&db, &web);
     let captured = watch.finish().expect("a complete capture");
-    assert!(
-        captured.plaintext > 200,
-        "the capture finds unencrypted packets: {captured:?}"
-    );
+    assert!(captured.plaintext > 200, "the capture finds unencrypted packets: {captured:?}");
     assert_eq!(wait_for_single_pod(&db), before);
     assert_eq!(
         explain()["result"],
@@ -237,9 +176,7 @@ fn protect_encrypts_running_applications_and_unprotect_reverts() {
             plugin.run(&["unprotect", "namespace", NODE_AGENT_NAMESPACE], None);
         assert_eq!(code, expected, "{output}{error}");
     }
-    let opted_out = db
-        .json(&["pods", "-l", "getvpn.dev/inject"])
-        .expect("listed");
+    let opted_out = db.json(&["pods", "-l", "getvpn.dev/inject"]).expect("listed");
     assert_eq!(opted_out["items"], json!([]));
 }
 
@@ -260,18 +197,11 @@ mod default_group {
                 .expect("labelled");
         };
         let wait_for = |arguments: &[&str], pointer: &str, expected: Value| {
-            Cluster::wait_for(
-                &format!("{arguments:?} to have {expected}"),
-                TIMEOUT,
-                || {
-                    let object = cluster.json(arguments)?;
-                    ensure!(
-                        *object.pointer(pointer).unwrap_or(&Value::Null) == expected,
-                        "{object}"
-                    );
-                    Ok(Some(()))
-                },
-            )
+            Cluster::wait_for(&format!("{arguments:?} to have {expected}"), TIMEOUT, || {
+                let object = cluster.json(arguments)?;
+                ensure!(*object.pointer(pointer).unwrap_or(&Value::Null) == expected, "{object}");
+                Ok(Some(()))
+            })
             .expect("reconciled");
         };
 
@@ -288,83 +218,51 @@ mod default_group {
             json!(1),
         );
         label(&web, "=protect");
-        let events = [
-            "-n",
-            &web.name,
-            "events",
-            "--field-selector=reason=NotProtected",
-        ];
+        let events = ["-n", &web.name, "events", "--field-selector=reason=NotProtected"];
         wait_for(&events, "/items/0/type", json!("Warning"));
         let (code, findings, _) = Plugin::new(&web).run(&["diagnose"], None);
         assert!(code == 3 && findings.contains("NotProtected"), "{findings}");
         let rejection = web.apply(&member_pod("early", "none", NODES[0], &["true"], ""));
         assert!(format!("{:#}", rejection.expect_err("refused")).contains("NotProtected"));
         assert!(
-            cluster
-                .items(&["-n", OPERATOR_NAMESPACE, "getvpngroups"])
-                .expect("listed")
-                .is_empty()
+            cluster.items(&["-n", OPERATOR_NAMESPACE, "getvpngroups"]).expect("listed").is_empty()
         );
 
-        web.kubectl(&["delete", "groupmember", "other"])
-            .expect("deleted");
+        web.kubectl(&["delete", "groupmember", "other"]).expect("deleted");
         label(&db, "=protect");
         for (namespace, node) in [(&web, NODES[0]), (&db, NODES[1])] {
-            namespace
-                .apply(&application_manifest(node))
-                .expect("applied");
+            namespace.apply(&application_manifest(node)).expect("applied");
         }
         let watch = ClusterCapture::start(&cluster, &*NODES).expect("captures");
         watch.add_members([wait_for_single_pod(&web).1, wait_for_single_pod(&db).1]);
         wait_until_reachable(&web, &db);
 
-        let policies = [
-            "-n",
-            &db.name,
-            "networkpolicies",
-            "-l",
-            "app.kubernetes.io/name=getvpn",
-        ];
+        let policies = ["-n", &db.name, "networkpolicies", "-l", "app.kubernetes.io/name=getvpn"];
         for app in ["first", "second"] {
             let policy = json!({
                 "apiVersion": "networking.k8s.io/v1", "kind": "NetworkPolicy", "metadata": { "name": "deny" },
                 "spec": { "podSelector": { "matchLabels": { "app": app } } },
             });
             db.apply(&policy.to_string()).expect("applied");
-            wait_for(
-                &policies,
-                "/items/0/spec/podSelector/matchLabels/app",
-                json!(app),
-            );
+            wait_for(&policies, "/items/0/spec/podSelector/matchLabels/app", json!(app));
         }
-        db.kubectl(&["delete", "networkpolicy", "deny"])
-            .expect("deleted");
+        db.kubectl(&["delete", "networkpolicy", "deny"]).expect("deleted");
         wait_for(&policies, "/items", json!([]));
 
         // The pods stay encrypted when the namespace label is removed, and new pods are refused.
         label(&db, "-");
         Cluster::wait_for("new pods to be refused", TIMEOUT, || {
             let created = db.kubectl(&["run", "late", "--image", TOOLS_IMAGE, "--dry-run=server"]);
-            ensure!(
-                format!("{created:?}").contains("has lost its label"),
-                "{created:?}"
-            );
+            ensure!(format!("{created:?}").contains("has lost its label"), "{created:?}");
             Ok(Some(()))
         })
         .expect("refused");
         wait_until_reachable(&db, &web);
         let captured = watch.finish().expect("a complete capture");
-        assert!(
-            captured.esp > 200 && captured.plaintext == 0,
-            "{captured:?}"
-        );
+        assert!(captured.esp > 200 && captured.plaintext == 0, "{captured:?}");
 
         let group = ["-n", OPERATOR_NAMESPACE, "getvpngroup", "cluster"];
-        wait_for(
-            &group,
-            "/spec/allowedNamespaces/names",
-            json!([db.name, web.name]),
-        );
+        wait_for(&group, "/spec/allowedNamespaces/names", json!([db.name, web.name]));
         drop((web, db));
         wait_for(&group, "/spec/allowedNamespaces", Value::Null);
         delete_default_group(&cluster).expect("deleted");

@@ -51,10 +51,7 @@ impl Laptop<'_> {
         fs::write(&config, settings.to_string())?;
         let on_nodes = NODES.map(|node| self.cluster.command_on_machine(node, "docker-registry"));
         let mut daemons = Vec::new();
-        for mut command in on_nodes
-            .into_iter()
-            .chain([Command::new("docker-registry")])
-        {
+        for mut command in on_nodes.into_iter().chain([Command::new("docker-registry")]) {
             let log = self.cluster.paths.log_file("registry");
             daemons.push(Daemon::start(command.arg("serve").arg(&config), &log)?);
         }
@@ -66,14 +63,11 @@ impl Laptop<'_> {
 
     fn key_servers(&self) -> Result<Vec<Value>> {
         let selector = "getvpn.dev/role=key-server";
-        self.cluster
-            .items(&["-n", OPERATOR_NAMESPACE, "pods", "-l", selector])
+        self.cluster.items(&["-n", OPERATOR_NAMESPACE, "pods", "-l", selector])
     }
 
     fn group_status(&self) -> Result<Value> {
-        let group = self
-            .cluster
-            .json(&["-n", OPERATOR_NAMESPACE, "getvpngroup", "cluster"])?;
+        let group = self.cluster.json(&["-n", OPERATOR_NAMESPACE, "getvpngroup", "cluster"])?;
         Ok(group["status"].clone())
     }
 
@@ -105,14 +99,8 @@ fn environment(name: &str) -> String {
 #[ignore = "needs a cluster"]
 fn two_commands_encrypt_and_key_servers_survive_the_loss_of_their_pods() {
     let cluster = Cluster::connect_without_operator().expect("a cluster");
-    let laptop = Laptop {
-        cluster: &cluster,
-        home: TempDir::new().expect("a directory"),
-    };
-    let (files, registry) = (
-        environment("GETVPN_RELEASE_FILES"),
-        environment("GETVPN_REGISTRY"),
-    );
+    let laptop = Laptop { cluster: &cluster, home: TempDir::new().expect("a directory") };
+    let (files, registry) = (environment("GETVPN_RELEASE_FILES"), environment("GETVPN_REGISTRY"));
     let _registries = laptop.start_registries(&registry).expect("registries");
     let prepare = format!(
         "$REPOSITORY/xtask/publish {files}
@@ -121,17 +109,9 @@ fn two_commands_encrypt_and_key_servers_survive_the_loss_of_their_pods() {
     );
     laptop.sh(&prepare).expect("published");
     let namespace = Namespace::new(&cluster, NAMESPACE).expect("a namespace");
-    let server = member_pod(
-        "server",
-        "all",
-        NODES[0],
-        &["probe", "udp-serve", "7000"],
-        "",
-    );
+    let server = member_pod("server", "all", NODES[0], &["probe", "udp-serve", "7000"], "");
     let client = member_pod("client", "all", NODES[1], &["sleep", "3600"], "");
-    namespace
-        .apply(&format!("{server}---\n{client}"))
-        .expect("applied");
+    namespace.apply(&format!("{server}---\n{client}")).expect("applied");
     let pods =
         ["server", "client"].map(|pod| namespace.wait_for_pod_ready(pod, TIMEOUT).expect(pod));
 
@@ -139,22 +119,12 @@ fn two_commands_encrypt_and_key_servers_survive_the_loss_of_their_pods() {
     let install = "kubectl getvpn install -- --plain-http \
         --set nodeAgent.networkConfigurations=/var/lib/cni/net.d,nodeAgent.networkPlugins=/var/lib/cni/bin";
     println!("{}", laptop.sh(install).expect("installed"));
-    let output = laptop.sh(&format!(
-        "kubectl getvpn protect namespace {NAMESPACE} --hold-seconds=1"
-    ));
+    let output =
+        laptop.sh(&format!("kubectl getvpn protect namespace {NAMESPACE} --hold-seconds=1"));
     let output = output.expect("protected");
-    assert!(
-        output.contains("note: there is no default StorageClass"),
-        "{output}"
-    );
-    assert!(
-        output.ends_with("getvpn-system/cluster is encrypted.\n"),
-        "{output}"
-    );
-    for pod in cluster
-        .items(&["-n", OPERATOR_NAMESPACE, "pods"])
-        .expect("pods")
-    {
+    assert!(output.contains("note: there is no default StorageClass"), "{output}");
+    assert!(output.ends_with("getvpn-system/cluster is encrypted.\n"), "{output}");
+    for pod in cluster.items(&["-n", OPERATOR_NAMESPACE, "pods"]).expect("pods") {
         let image = pod["spec"]["containers"][0]["image"].to_string();
         assert!(image.starts_with(&format!("\"{registry}/")), "{image}");
     }
@@ -171,55 +141,30 @@ fn two_commands_encrypt_and_key_servers_survive_the_loss_of_their_pods() {
     let capture = ClusterCapture::start(&cluster, &*NODES).expect("a capture");
     capture.add_members(pods);
     let delete = |pods: &[&str]| {
-        format!(
-            "kubectl -n getvpn-system delete pods --grace-period=0 --force {}",
-            pods.join(" ")
-        )
+        format!("kubectl -n getvpn-system delete pods --grace-period=0 --force {}", pods.join(" "))
     };
     std::thread::scope(|scope| {
-        let stream = [
-            "probe",
-            "udp-stream",
-            &format!("{}:7000", pods[0]),
-            "50",
-            "900",
-        ]
-        .map(str::to_owned);
+        let stream =
+            ["probe", "udp-stream", &format!("{}:7000", pods[0]), "50", "900"].map(str::to_owned);
         let cluster = &cluster;
         let traffic = scope.spawn(move || {
-            cluster.exec(
-                NAMESPACE,
-                "client",
-                "main",
-                &stream.each_ref().map(String::as_str),
-            )
+            cluster.exec(NAMESPACE, "client", "main", &stream.each_ref().map(String::as_str))
         });
         let _stop = crate::outages::fixture::OnDrop::new(|| {
             drop(cluster.exec(NAMESPACE, "client", "main", &["touch", "/tmp/enough"]))
         });
         let patch = r#"kubectl -n getvpn-system patch getvpngroup cluster --type=merge -p '{"spec":{"keyServers":{"logLevel":"Debug"}}}'"#;
         let rolled = laptop.replace_key_servers(3, patch);
-        assert_eq!(
-            rolled["keys"]["epoch"], first["keys"]["epoch"],
-            "the rollout kept its quorum"
-        );
+        assert_eq!(rolled["keys"]["epoch"], first["keys"]["epoch"], "the rollout kept its quorum");
         let recovered = laptop.replace_key_servers(2, &delete(&KEY_SERVERS[..2]));
-        assert_eq!(
-            recovered["evicted"]["formation"],
-            first["evicted"]["formation"]
-        );
-        assert_eq!(
-            recovered["signingKey"]["fingerprint"],
-            first["signingKey"]["fingerprint"]
-        );
+        assert_eq!(recovered["evicted"]["formation"], first["evicted"]["formation"]);
+        assert_eq!(recovered["signingKey"]["fingerprint"], first["signingKey"]["fingerprint"]);
         drop(_stop);
         let report = traffic.join().expect("no panic").expect("a report");
         assert!(report.contains("\"lost\":0"), "{report}");
     });
     laptop.replace_key_servers(3, &delete(&KEY_SERVERS));
-    laptop
-        .sh(&format!("kubectl getvpn connectivity-test -n {NAMESPACE}"))
-        .expect("encrypted");
+    laptop.sh(&format!("kubectl getvpn connectivity-test -n {NAMESPACE}")).expect("encrypted");
     let counts = capture.finish().expect("a capture");
     assert!(counts.esp > 0 && counts.plaintext == 0, "{counts:?}");
 }

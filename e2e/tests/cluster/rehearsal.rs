@@ -32,10 +32,7 @@ fn traffic_flows_while_a_member_fails_and_the_rehearsal_names_what_would_break()
     let mut load = Load::default();
     load.add_persistent_client(&client.network, server.server(), false);
     load.add_reconnecting_client(&client.network, server.server());
-    group
-        .home
-        .wait_for_group_ready("g", TIMEOUT)
-        .expect("ready");
+    group.home.wait_for_group_ready("g", TIMEOUT).expect("ready");
 
     let names_the_port = || {
         let (code, output) = group.run("protect", &[namespace], &["--rehearse", "--timeout=5s"]);
@@ -52,29 +49,13 @@ fn traffic_flows_while_a_member_fails_and_the_rehearsal_names_what_would_break()
 
     drop(busy_port);
     let denied = "`client` to `server` TCP 8080 (ingress rules of `isolate`)";
-    group.expect(
-        "protect",
-        &[namespace],
-        &["--rehearse", "--timeout=200s"],
-        (3, denied),
-    );
+    group.expect("protect", &[namespace], &["--rehearse", "--timeout=200s"], (3, denied));
     group.expect("protect", &[namespace], &["--timeout=5s"], (3, denied));
     load.check("rehearsed");
-    namespace
-        .json(&["networkpolicy", "getvpn-isolate"])
-        .expect("a companion");
+    namespace.json(&["networkpolicy", "getvpn-isolate"]).expect("a companion");
 
     let flags = ["--network-policies=ignore", "--timeout=200s"];
-    group.expect(
-        "protect",
-        &[namespace],
-        &flags,
-        (0, "pending is left out: it has no network"),
-    );
+    group.expect("protect", &[namespace], &flags, (0, "pending is left out: it has no network"));
     load.check("encrypted");
-    assert!(
-        namespace
-            .json(&["networkpolicy", "getvpn-isolate"])
-            .is_err()
-    );
+    assert!(namespace.json(&["networkpolicy", "getvpn-isolate"]).is_err());
 }

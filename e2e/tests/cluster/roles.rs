@@ -38,11 +38,7 @@ fn operator_has_declared_permissions_and_lacks_dangerous_ones() {
     let operator = format!("system:serviceaccount:{OPERATOR_NAMESPACE}:getvpn-operator");
     for rule in RULES {
         let object = rule.names.first().unwrap_or(&"");
-        let namespace = if rule.scope == Scope::Own {
-            OPERATOR_NAMESPACE
-        } else {
-            "default"
-        };
+        let namespace = if rule.scope == Scope::Own { OPERATOR_NAMESPACE } else { "default" };
         for resource in rule.resources {
             for verb in rule.verbs {
                 let name = if rule.group.is_empty() {
@@ -74,10 +70,7 @@ fn operator_has_declared_permissions_and_lacks_dangerous_ones() {
         ("get", "nodes/proxy"),
         ("create", "serviceaccounts/token"),
     ] {
-        assert!(
-            !is_allowed(&cluster, &operator, "default", verb, resource),
-            "{verb} {resource}"
-        );
+        assert!(!is_allowed(&cluster, &operator, "default", verb, resource), "{verb} {resource}");
     }
 }
 
@@ -138,15 +131,7 @@ pub(crate) fn check_group_namespaces(namespace: &Namespace<'_>) {
         namespace.name
     );
     let chart = chart_path("getvpn");
-    let upgrade = [
-        "upgrade",
-        "getvpn",
-        &chart,
-        "--reuse-values",
-        "--wait",
-        "--set",
-        &values,
-    ];
+    let upgrade = ["upgrade", "getvpn", &chart, "--reuse-values", "--wait", "--set", &values];
     helm(cluster, &upgrade).expect("upgraded");
     let run = |image: &str| {
         create_key_servers(cluster, "wan-ks", ("/containers/0", "image"), &json!(image))
@@ -333,14 +318,8 @@ fn tenant_can_neither_join_nor_read_another_tenants_group() {
     let blue = Namespace::new(&cluster, "e2e-blue").expect("a namespace");
     let red = Namespace::new(&cluster, "e2e-red").expect("a namespace");
     blue.apply(&group_manifest("wan", 1)).expect("applied");
-    red.kubectl(&[
-        "create",
-        "rolebinding",
-        "tenant",
-        "--clusterrole=admin",
-        "--user=red",
-    ])
-    .expect("bound");
+    red.kubectl(&["create", "rolebinding", "tenant", "--clusterrole=admin", "--user=red"])
+        .expect("bound");
     for (verb, resource) in [
         ("get", "getvpngroups.getvpn.dev"),
         ("get", "secrets"),
@@ -352,10 +331,7 @@ fn tenant_can_neither_join_nor_read_another_tenants_group() {
             Ok(is_allowed(&cluster, "red", &red.name, verb, resource).then_some(()))
         })
         .expect("in its own namespace");
-        assert!(
-            !is_allowed(&cluster, "red", &blue.name, verb, resource),
-            "{verb} {resource}"
-        );
+        assert!(!is_allowed(&cluster, "red", &blue.name, verb, resource), "{verb} {resource}");
     }
     // A `groupRef` without a namespace is resolved locally, so this GroupMember in `red` does not
     // find the group in `blue`.
@@ -369,25 +345,14 @@ spec: { groupRef: { name: wan }, podSelector: {} }
     .expect("applied");
     Cluster::wait_for("the rejection", TIMEOUT, || {
         let object = red.json(&["groupmember", "intruder"])?;
-        let conditions = object["status"]["conditions"]
-            .as_array()
-            .cloned()
-            .unwrap_or_default();
+        let conditions = object["status"]["conditions"].as_array().cloned().unwrap_or_default();
         let reported = conditions.iter().any(|condition| {
-            condition["message"]
-                .to_string()
-                .contains("no GetVpnGroup `wan` in this namespace")
+            condition["message"].to_string().contains("no GetVpnGroup `wan` in this namespace")
         });
         Ok(reported.then_some(()))
     })
     .expect("a condition reports the missing group");
     // Only administrators of the operator's namespace can read the CA keys that issue member
     // certificates.
-    assert!(!is_allowed(
-        &cluster,
-        "red",
-        OPERATOR_NAMESPACE,
-        "get",
-        "secrets"
-    ));
+    assert!(!is_allowed(&cluster, "red", OPERATOR_NAMESPACE, "get", "secrets"));
 }

@@ -38,12 +38,7 @@ fn service_manifest(name: &str, selector: &Value, extra: &Value) -> String {
 
 fn probe(namespace: &Namespace<'_>, pod: &str, arguments: &[&str]) -> Result<Value> {
     let command = [&["probe"], arguments].concat();
-    Ok(serde_json::from_str(&namespace.cluster.exec(
-        &namespace.name,
-        pod,
-        "main",
-        &command,
-    )?)?)
+    Ok(serde_json::from_str(&namespace.cluster.exec(&namespace.name, pod, "main", &command)?)?)
 }
 
 /// Sends 60 requests, and returns the names of the pods that responded.
@@ -78,9 +73,7 @@ fn members_encrypt_from_first_packet_and_outsiders_stay_reachable() {
         "groupID: 100\n  allowedNamespaces: {{ from: Selector, names: [{BACK_NAMESPACE}] }}"
     );
     let objects = group_manifest("wan", 1).replace(&networks, "between: Members");
-    front
-        .apply(&objects.replace("groupID: 100", &allowed))
-        .expect("applied");
+    front.apply(&objects.replace("groupID: 100", &allowed)).expect("applied");
     let member = json!({
         "apiVersion": "getvpn.dev/v1alpha1", "kind": "GroupMember", "metadata": { "name": "wan" },
         "spec": {
@@ -91,9 +84,7 @@ fn members_encrypt_from_first_packet_and_outsiders_stay_reachable() {
     });
     back.apply(&member.to_string()).expect("applied");
     wait_for_node_labels(&back);
-    front
-        .wait_for_group_ready("wan", TIMEOUT)
-        .expect("key servers");
+    front.wait_for_group_ready("wan", TIMEOUT).expect("key servers");
 
     let pods = [
         (&front, "client", "wan", NODES[0]),
@@ -118,15 +109,10 @@ fn members_encrypt_from_first_packet_and_outsiders_stay_reachable() {
         ("sticky", &all, json!({ "sessionAffinity": "ClientIP" })),
         ("public", &far_only, json!({ "type": "NodePort" })),
     ] {
-        back.apply(&service_manifest(name, selector, &extra))
-            .expect("applied");
+        back.apply(&service_manifest(name, selector, &extra)).expect("applied");
     }
-    front
-        .apply(&server_pod("reference", "none", NODES[0]))
-        .expect("applied");
-    front
-        .wait_for_pod_ready("reference", TIMEOUT)
-        .expect("ready");
+    front.apply(&server_pod("reference", "none", NODES[0])).expect("applied");
+    front.wait_for_pod_ready("reference", TIMEOUT).expect("ready");
     let node_port =
         back.json(&["service", "public"]).expect("a Service")["spec"]["ports"][0]["nodePort"]
             .clone();
@@ -142,20 +128,13 @@ fn members_encrypt_from_first_packet_and_outsiders_stay_reachable() {
             &format!("mixed.{BACK_NAMESPACE}:80"),
             &["far", "near", "outsider"],
         );
-        wait_for_responders(
-            &front,
-            pod,
-            &format!("local.{BACK_NAMESPACE}:80"),
-            &["near"],
-        );
+        wait_for_responders(&front, pod, &format!("local.{BACK_NAMESPACE}:80"), &["near"]);
         for node_port in &node_ports {
             wait_for_responders(&front, pod, node_port, &["far"]);
         }
         Cluster::wait_for("one endpoint for a client with affinity", TIMEOUT, || {
-            Ok(
-                (responding_pods(&front, pod, &format!("sticky.{BACK_NAMESPACE}:80"))?.len() == 1)
-                    .then_some(()),
-            )
+            Ok((responding_pods(&front, pod, &format!("sticky.{BACK_NAMESPACE}:80"))?.len() == 1)
+                .then_some(()))
         })
         .expect("affinity");
     }
@@ -169,19 +148,10 @@ fn members_encrypt_from_first_packet_and_outsiders_stay_reachable() {
     // New pods that send immediately after starting get responses to their datagrams.
     let stream =
         |to: IpAddr| format!("probe udp-stream {to}:{MEMBERS_PORT} 20 3; exec sleep 86400");
-    let new_pods = [
-        (&front, "new-sidecar", near),
-        (&back, "new-on-node", client),
-    ];
+    let new_pods = [(&front, "new-sidecar", near), (&back, "new-on-node", client)];
     for (namespace, name, to) in new_pods {
         namespace
-            .apply(&member_pod(
-                name,
-                "wan",
-                NODES[1],
-                &["sh", "-c", &stream(to)],
-                "",
-            ))
+            .apply(&member_pod(name, "wan", NODES[1], &["sh", "-c", &stream(to)], ""))
             .expect("applied");
     }
     for (namespace, name, _) in new_pods {
@@ -199,13 +169,7 @@ fn members_encrypt_from_first_packet_and_outsiders_stay_reachable() {
         let result = probe(
             &front,
             "client",
-            &[
-                "udp-stream",
-                &format!("{far}:{MEMBERS_PORT}"),
-                "20",
-                "1",
-                "1460",
-            ],
+            &["udp-stream", &format!("{far}:{MEMBERS_PORT}"), "20", "1", "1460"],
         )?;
         ensure!(result["lost"] == 0, "{result}");
         Ok(Some(()))
@@ -213,8 +177,5 @@ fn members_encrypt_from_first_packet_and_outsiders_stay_reachable() {
     .expect("delivered");
 
     let captured = watch.finish().expect("a complete capture");
-    assert!(
-        captured.esp > 500 && captured.plaintext == 0,
-        "{captured:?}"
-    );
+    assert!(captured.esp > 500 && captured.plaintext == 0, "{captured:?}");
 }

@@ -21,9 +21,7 @@ const GDOI_KEY_SERVERS_GUIDE: &str = include_str!("../../../docs/how-to/gdoi-key
 const KEY_SERVERS: [&str; 3] = ["wan-ks-0", "wan-ks-1", "wan-ks-2"];
 
 fn set_pre_shared_keys(namespace: &Namespace<'_>, entries: &[&str]) {
-    let entries = entries
-        .iter()
-        .map(|it| ((*it).to_owned(), json!(hex::encode(DEFAULT_PSK))));
+    let entries = entries.iter().map(|it| ((*it).to_owned(), json!(hex::encode(DEFAULT_PSK))));
     let secret = json!({
         "apiVersion": "v1",
         "kind": "Secret",
@@ -50,16 +48,9 @@ fn create_group_with_services(namespace: &Namespace<'_>) -> [String; 3] {
     set_pre_shared_keys(namespace, &["key"]);
     namespace.apply(&group).expect("applied");
     KEY_SERVERS.map(|name| {
-        namespace
-            .apply(&service.replace("wan-ks-0", name))
-            .expect("applied");
-        let service = namespace
-            .json(&["service", name])
-            .expect("the Service exists");
-        service["spec"]["clusterIP"]
-            .as_str()
-            .expect("an address")
-            .to_owned()
+        namespace.apply(&service.replace("wan-ks-0", name)).expect("applied");
+        let service = namespace.json(&["service", name]).expect("the Service exists");
+        service["spec"]["clusterIP"].as_str().expect("an address").to_owned()
     })
 }
 
@@ -71,10 +62,7 @@ fn wait_for_keys(namespace: &Namespace<'_>) {
         round += 1;
         let mut waiting = 0;
         for name in KEY_SERVERS {
-            if !namespace
-                .kubectl(&["logs", name])?
-                .contains("new credentials")
-            {
+            if !namespace.kubectl(&["logs", name])?.contains("new credentials") {
                 namespace.kubectl(&[
                     "annotate",
                     "--overwrite",
@@ -100,14 +88,8 @@ fn start_router(namespace: &Namespace<'_>) -> GdoiPeer {
     let load_balancer_ip = &format!("198.18.{}", pod_ip.splitn(3, '.').last().expect("IPv4"));
     let status =
         json!({ "status": { "loadBalancer": { "ingress": [{ "ip": load_balancer_ip }] } } });
-    let patch = [
-        "patch",
-        "service",
-        KEY_SERVERS[0],
-        "--subresource=status",
-        "-p",
-        &status.to_string(),
-    ];
+    let patch =
+        ["patch", "service", KEY_SERVERS[0], "--subresource=status", "-p", &status.to_string()];
     namespace.kubectl(&patch).expect("an address");
     let node = pod["status"]["hostIP"].as_str().expect("its node");
     let control_netns = e2e_cluster::netns::name_for(&namespace.cluster.paths, "control");
@@ -119,25 +101,15 @@ fn start_router(namespace: &Namespace<'_>) -> GdoiPeer {
         pod["spec"]["nodeName"].as_str().expect("its node"),
     );
     // Wait for the kube-proxy rule. An earlier packet would create a conntrack entry without DNAT.
-    Cluster::wait_for(
-        "the node to have a rule for the load balancer address",
-        TIMEOUT,
-        || {
-            let rules = processes::run(
-                processes::build_netns_command(&inside, "nft").args(["list", "ruleset"]),
-            )?;
-            Ok(rules.contains(load_balancer_ip).then_some(()))
-        },
-    )
+    Cluster::wait_for("the node to have a rule for the load balancer address", TIMEOUT, || {
+        let rules = processes::run(
+            processes::build_netns_command(&inside, "nft").args(["list", "ruleset"]),
+        )?;
+        Ok(rules.contains(load_balancer_ip).then_some(()))
+    })
     .expect("known");
-    GdoiPeer::start_member(
-        &control_netns,
-        CONTROL_PLANE_IP,
-        load_balancer_ip,
-        200,
-        DEFAULT_PSK,
-    )
-    .expect("the GDOI peer starts")
+    GdoiPeer::start_member(&control_netns, CONTROL_PLANE_IP, load_balancer_ip, 200, DEFAULT_PSK)
+        .expect("the GDOI peer starts")
 }
 
 mod alone {
@@ -160,32 +132,20 @@ mod alone {
             "hostnames: [{}]",
             crds::pod::key_server_identity("wan-ks", &server_namespace.name)
         );
-        let gikev2_manifest = gdoi_manifest
-            .replace("wan\n", "modern\n")
-            .replace("protocol: GDOI", &hostnames);
+        let gikev2_manifest =
+            gdoi_manifest.replace("wan\n", "modern\n").replace("protocol: GDOI", &hostnames);
         set_pre_shared_keys(&client_namespace, &["key"]);
-        client_namespace
-            .apply(&format!("{gdoi_manifest}---\n{gikev2_manifest}"))
-            .expect("applied");
-        client_namespace
-            .wait_for_group_ready("modern", TIMEOUT)
-            .expect("accepted");
+        client_namespace.apply(&format!("{gdoi_manifest}---\n{gikev2_manifest}")).expect("applied");
+        client_namespace.wait_for_group_ready("modern", TIMEOUT).expect("accepted");
         start_pod(&client_namespace, "guest", "wan", NODES[1]);
         start_pod(&client_namespace, "modern", "modern", NODES[1]);
         let has_address = || parse_pod_ip(&client_namespace.json(&["pod", "guest"])?).map(Some);
         let guest = Cluster::wait_for("an address", TIMEOUT, has_address).expect("a network");
-        server_namespace
-            .wait_for_group_ready("wan", TIMEOUT)
-            .expect("served");
+        server_namespace.wait_for_group_ready("wan", TIMEOUT).expect("served");
         let modern = crds::pod::identity("modern", &client_namespace.name);
         set_pre_shared_keys(
             &server_namespace,
-            &[
-                "key",
-                &guest.to_string(),
-                &modern,
-                &CONTROL_PLANE_IP.to_string(),
-            ],
+            &["key", &guest.to_string(), &modern, &CONTROL_PLANE_IP.to_string()],
         );
         wait_for_keys(&server_namespace);
         let router = start_router(&server_namespace);
@@ -201,28 +161,18 @@ mod alone {
             (network, address)
         });
         let group_state = |(namespace, pod): (&Namespace<'_>, &str)| {
-            namespace
-                .member_state(pod)
-                .map(|mut it| it["groups"][0].take())
+            namespace.member_state(pod).map(|mut it| it["groups"][0].take())
         };
         let protocols = pods.map(|pod| group_state(pod).expect("a state")["protocol"].take());
         assert_eq!(protocols, ["G-IKEv2", "GDOI", "G-IKEv2"]);
-        router
-            .wait_for_log_line("registered")
-            .expect("a registration");
+        router.wait_for_log_line("registered").expect("a registration");
 
         let watch = ClusterCapture::start(&cluster, &*NODES).expect("captures");
         watch.add_members(endpoints.iter().map(|endpoint| endpoint.1));
         let flows = [(0, 1), (1, 2), (2, 0)].map(|(from, to)| {
             let [from, to] = [from, to]
                 .map(|endpoint: usize| (endpoints[endpoint].0.name.clone(), endpoints[endpoint].1));
-            let plan = TrafficConfig {
-                from,
-                to,
-                port: 7000,
-                rate: 200,
-                size: 200,
-            };
+            let plan = TrafficConfig { from, to, port: 7000, rate: 200, size: 200 };
             Traffic::start(&plan).expect("traffic")
         });
         let plugin = Plugin::new(&server_namespace);
@@ -234,9 +184,7 @@ mod alone {
                 };
                 Cluster::wait_for("the rekey", TIMEOUT, accepted).expect(pod.1);
             }
-            router
-                .wait_for_log_line(&format!("acknowledged rekey {rekey}"))
-                .expect("the rekey");
+            router.wait_for_log_line(&format!("acknowledged rekey {rekey}")).expect("the rekey");
         }
         // Keep sending for longer than members need to switch to the new key.
         let before = flows[0].sent();
@@ -244,21 +192,12 @@ mod alone {
         Cluster::wait_for("traffic", TIMEOUT, sent_enough).expect("sent");
         let reports = flows.map(|flow| flow.stop().expect("a report"));
         let captured = watch.finish().expect("a complete capture");
-        println!(
-            "{reports:?}; {} ESP packets, {} unencrypted",
-            captured.esp, captured.plaintext
-        );
+        println!("{reports:?}; {} ESP packets, {} unencrypted", captured.esp, captured.plaintext);
         assert!(reports.iter().all(|it| it.lost() == 0), "{reports:?}");
-        assert!(
-            captured.esp > 1500 && captured.plaintext == 0,
-            "{captured:?}"
-        );
+        assert!(captured.esp > 1500 && captured.plaintext == 0, "{captured:?}");
         assert_eq!(group_state(pods[1]).expect("a state")["registrations"], 1);
         let members = plugin.json(&["members", "wan"]).to_string();
-        assert!(
-            members.contains(&format!("Address:{CONTROL_PLANE_IP}")),
-            "{members}"
-        );
+        assert!(members.contains(&format!("Address:{CONTROL_PLANE_IP}")), "{members}");
 
         Cluster::wait_for("the pod to be counted", TIMEOUT, || {
             let status = client_namespace.wait_for_group_ready("wan", TIMEOUT)?;
@@ -266,35 +205,17 @@ mod alone {
         })
         .expect("a status");
         let plugin = Plugin::new(&client_namespace);
-        assert!(
-            plugin
-                .run_until_ok(&["encrypt-status", "guest"])
-                .contains("group 200  encrypt")
-        );
+        assert!(plugin.run_until_ok(&["encrypt-status", "guest"]).contains("group 200  encrypt"));
         let (_, stdout, _) = plugin.run(&["diagnose"], None);
-        assert!(
-            stdout.contains("GDOIKeyServers") && !stdout.contains("NoAnswer"),
-            "{stdout}"
-        );
+        assert!(stdout.contains("GDOIKeyServers") && !stdout.contains("NoAnswer"), "{stdout}");
         let gateway = crate::gateway::GATEWAY_MANIFEST.split("---").next();
-        client_namespace
-            .apply(gateway.expect("a GroupMember"))
-            .expect("applied");
+        client_namespace.apply(gateway.expect("a GroupMember")).expect("applied");
         let file = plugin.json(&["member", "config", "edge"]);
         let group = &file["groups"][0];
-        assert_eq!(
-            (&group["protocol"], &group["groupID"]),
-            (&"GDOI".into(), &200.into())
-        );
+        assert_eq!((&group["protocol"], &group["groupID"]), (&"GDOI".into(), &200.into()));
         let key_servers = addresses.split(", ").map(|it| format!("{it}:848"));
-        assert_eq!(
-            group["keyServers"],
-            key_servers.collect::<serde_json::Value>()
-        );
+        assert_eq!(group["keyServers"], key_servers.collect::<serde_json::Value>());
         let (code, _, stderr) = plugin.run(&["rekey", "wan"], None);
-        assert!(
-            code == 2 && stderr.contains("externalKeyServers"),
-            "{stderr}"
-        );
+        assert!(code == 2 && stderr.contains("externalKeyServers"), "{stderr}");
     }
 }

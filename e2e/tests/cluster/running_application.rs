@@ -30,24 +30,14 @@ struct Tier<'a> {
 impl<'a> Tier<'a> {
     fn create(cluster: &'a Cluster, name: &str) -> Namespace<'a> {
         let namespace = Namespace::new(cluster, name).expect("a namespace");
-        cluster
-            .kubectl(&["label", "namespace", name, "getvpn.dev/injection-"])
-            .expect("labelled");
+        cluster.kubectl(&["label", "namespace", name, "getvpn.dev/injection-"]).expect("labelled");
         let ports = ["TCP", "UDP"].map(|it| json!({ "name": it.to_lowercase(), "protocol": it, "port": 80, "targetPort": PORT }));
         let spec = json!({ "selector": { "app.kubernetes.io/part-of": "app" }, "ports": ports });
         let service = json!({ "apiVersion": "v1", "kind": "Service", "metadata": { "name": "app" }, "spec": spec });
         let pods = [0, 1, 2].map(|it| {
-            member_pod(
-                &format!("pod-{it}"),
-                "app",
-                NODES[it % 2],
-                &["sleep", "3600"],
-                "",
-            )
+            member_pod(&format!("pod-{it}"), "app", NODES[it % 2], &["sleep", "3600"], "")
         });
-        namespace
-            .apply(&format!("{}---\n{service}", pods.join("---\n")))
-            .expect("applied");
+        namespace.apply(&format!("{}---\n{service}", pods.join("---\n"))).expect("applied");
         namespace
     }
 
@@ -62,22 +52,14 @@ impl<'a> Tier<'a> {
         });
         let service =
             namespace.json(&["service", "app"]).expect("the Service")["spec"]["clusterIP"].take();
-        let service = (
-            serde_json::from_value::<IpAddr>(service).expect("an address"),
-            80,
-        )
-            .into();
+        let service = (serde_json::from_value::<IpAddr>(service).expect("an address"), 80).into();
         for (network, _) in &pods {
             Cluster::wait_for("the Service", TIMEOUT, || {
                 Ok(Some(load::connect(&network.name, service)?))
             })
             .expect("served");
         }
-        Self {
-            namespace,
-            pods: pods.into(),
-            service,
-        }
+        Self { namespace, pods: pods.into(), service }
     }
 
     fn patch(&self, kind: &str, name: &str, spec: &Value) {
@@ -96,11 +78,7 @@ struct Application<'a> {
 
 impl Application<'_> {
     fn addresses(&self) -> Vec<IpAddr> {
-        self.tiers
-            .iter()
-            .flat_map(|it| &it.pods)
-            .map(|(_, it)| it.ip())
-            .collect()
+        self.tiers.iter().flat_map(|it| &it.pods).map(|(_, it)| it.ip()).collect()
     }
 
     /// Starts the clients. Half of the persistent connections go through Services, and half are
@@ -108,15 +86,9 @@ impl Application<'_> {
     fn start_load(&self) -> Load {
         let mut load = Load::default();
         for number in 0..200 {
-            let (from, to) = (
-                &self.tiers[number % 3].pods[number / 3 % 3].0,
-                &self.tiers[(number + 1) % 3],
-            );
-            let target = if number % 2 == 0 {
-                to.service
-            } else {
-                to.pods[number / 9 % 3].1
-            };
+            let (from, to) =
+                (&self.tiers[number % 3].pods[number / 3 % 3].0, &self.tiers[(number + 1) % 3]);
+            let target = if number % 2 == 0 { to.service } else { to.pods[number / 9 % 3].1 };
             load.add_persistent_client(from, target, number % 4 < 2);
             if number < 9 {
                 load.add_reconnecting_client(from, to.service);
@@ -141,12 +113,7 @@ impl Application<'_> {
     fn run(&self, command: &str, extra_args: &[&str]) -> (i32, String) {
         let (started, arguments) = (
             Instant::now(),
-            [
-                &[command, "namespace", "--timeout=5m"][..],
-                &TIERS,
-                extra_args,
-            ]
-            .concat(),
+            [&[command, "namespace", "--timeout=5m"][..], &TIERS, extra_args].concat(),
         );
         let (code, output, error) = Plugin::new(&self.home.namespace).run(&arguments, None);
         println!("{output}{error}{command} took {:?}", started.elapsed());
@@ -156,12 +123,7 @@ impl Application<'_> {
     fn protect(&self, hold_seconds: &str) -> (i32, String) {
         self.run(
             "protect",
-            &[
-                "--group",
-                &format!("{GROUP_NAMESPACE}/all"),
-                "--hold-seconds",
-                hold_seconds,
-            ],
+            &["--group", &format!("{GROUP_NAMESPACE}/all"), "--hold-seconds", hold_seconds],
         )
     }
 
@@ -171,14 +133,10 @@ impl Application<'_> {
         let started = Instant::now();
         Cluster::wait_for(&format!("{step}, {state}, {reason}"), TIMEOUT, || {
             let rows: Vec<Value> = serde_json::from_str(
-                &Plugin::new(&self.home.namespace)
-                    .run(&["migration", "-o", "json"], None)
-                    .1,
+                &Plugin::new(&self.home.namespace).run(&["migration", "-o", "json"], None).1,
             )?;
-            let row = rows
-                .into_iter()
-                .find(|it| it["namespace"] == TIERS[tier])
-                .unwrap_or_default();
+            let row =
+                rows.into_iter().find(|it| it["namespace"] == TIERS[tier]).unwrap_or_default();
             ensure!(
                 row["step"] == step
                     && row["state"] == state
@@ -219,9 +177,7 @@ impl Application<'_> {
             started.elapsed(),
             Plugin::new(&db.namespace).run_until_ok(&["exposure", "--if-strict"])
         );
-        let exceptions = preview["exceptions"]["bypassPods"]
-            .as_array_mut()
-            .expect("exceptions");
+        let exceptions = preview["exceptions"]["bypassPods"].as_array_mut().expect("exceptions");
         exceptions.retain(|it| it["podSelector"]["matchLabels"]["app"] != "pod-2");
         db.patch(
             "groupmember",
@@ -251,8 +207,7 @@ impl Application<'_> {
     /// the traffic with the namespace concerned, or everything if that is the pod's own.
     fn migrate_in_waves(&self, load: &Load) {
         let configure = |migration: Value| {
-            self.home
-                .patch("getvpngroup", "all", &json!({ "migration": migration }))
+            self.home.patch("getvpngroup", "all", &json!({ "migration": migration }))
         };
         let source = self.tiers[0].pods[0].1.ip();
         let block = |destination: &str| {
@@ -284,25 +239,14 @@ impl Application<'_> {
             }
             load.check("rolled back");
             let (code, error) = protect.join().expect("no panic");
-            assert!(
-                code == 3 && parts.iter().all(|it| error.contains(it)),
-                "{error}"
-            );
+            assert!(code == 3 && parts.iter().all(|it| error.contains(it)), "{error}");
         });
         self.wait_for_step(1, "Bidirectional", "Complete", "");
         configure(json!({ "holdSeconds": 1 }));
-        println!(
-            "{}",
-            Plugin::new(&self.home.namespace).run_until_ok(&["migration", "--retry"])
-        );
+        println!("{}", Plugin::new(&self.home.namespace).run_until_ok(&["migration", "--retry"]));
         self.home
             .namespace
-            .kubectl(&[
-                "wait",
-                "--for=condition=Migrated",
-                "getvpngroup/all",
-                "--timeout=200s",
-            ])
+            .kubectl(&["wait", "--for=condition=Migrated", "getvpngroup/all", "--timeout=200s"])
             .expect("migrated");
     }
 }
@@ -314,18 +258,10 @@ fn open_connections_survive_protect_strict_mode_unprotect_and_a_rollback() {
     let namespaces =
         [GROUP_NAMESPACE, TIERS[0], TIERS[1], TIERS[2]].map(|name| Tier::create(&cluster, name));
     let [home, tiers @ ..] = namespaces.map(Tier::start);
-    let app = Application {
-        cluster: &cluster,
-        home,
-        tiers,
-    };
+    let app = Application { cluster: &cluster, home, tiers };
     // Drop packets with an invalid conntrack state, as kube-proxy does in iptables mode.
-    let _strict = NodeFilter::drop_from(
-        &cluster,
-        "e2e_no_invalid",
-        &app.addresses(),
-        "ct state invalid",
-    );
+    let _strict =
+        NodeFilter::drop_from(&cluster, "e2e_no_invalid", &app.addresses(), "ct state invalid");
     let load = app.start_load();
     let expect = |phase: &str, is_encrypted: bool| {
         let captured = app.capture(&load, phase);

@@ -45,50 +45,26 @@ fn keys_appear_only_in_documented_secrets() {
     let cluster = Cluster::connect().expect("a cluster");
     let namespace = Namespace::new(&cluster, "e2e-secrets").expect("a namespace");
     namespace.apply(&group_manifest("wan", 1)).expect("applied");
+    namespace.wait_for_group_ready("wan", TIMEOUT).expect("key servers");
     namespace
-        .wait_for_group_ready("wan", TIMEOUT)
-        .expect("key servers");
-    namespace
-        .apply(&member_pod(
-            "left",
-            "wan",
-            NODES[0],
-            &["sleep", "86400"],
-            "",
-        ))
+        .apply(&member_pod("left", "wan", NODES[0], &["sleep", "86400"], ""))
         .expect("applied");
-    namespace
-        .wait_for_pod_ready("left", TIMEOUT)
-        .expect("ready");
+    namespace.wait_for_pod_ready("left", TIMEOUT).expect("ready");
 
     // The operator issues the reader certificate only after the key servers report that they
     // support the reader role.
     let list_secrets = || cluster.items(&["-n", &namespace.name, "secrets"]);
     let group_secrets = Cluster::wait_for("the reader certificate", TIMEOUT, || {
         let group_secrets = list_secrets()?;
-        let mut names = group_secrets
-            .iter()
-            .map(|secret| &secret["metadata"]["name"]);
-        Ok(names
-            .any(|name| name == "wan-reader")
-            .then_some(group_secrets))
+        let mut names = group_secrets.iter().map(|secret| &secret["metadata"]["name"]);
+        Ok(names.any(|name| name == "wan-reader").then_some(group_secrets))
     })
     .expect("secrets");
-    let names: BTreeSet<&str> = group_secrets
-        .iter()
-        .filter_map(|secret| secret["metadata"]["name"].as_str())
-        .collect();
-    let documented = [
-        "wan-admin",
-        "wan-ks-ike",
-        "wan-ks-sealing",
-        "wan-ks-tls",
-        "wan-reader",
-    ];
+    let names: BTreeSet<&str> =
+        group_secrets.iter().filter_map(|secret| secret["metadata"]["name"].as_str()).collect();
+    let documented = ["wan-admin", "wan-ks-ike", "wan-ks-sealing", "wan-ks-tls", "wan-reader"];
     assert_eq!(names, documented.into_iter().collect());
-    let operator_secrets = cluster
-        .items(&["-n", OPERATOR_NAMESPACE, "secrets"])
-        .expect("secrets");
+    let operator_secrets = cluster.items(&["-n", OPERATOR_NAMESPACE, "secrets"]).expect("secrets");
     let mut keys = secret_strings(&group_secrets);
     keys.extend(secret_strings(&operator_secrets));
     assert!(keys.len() > 6, "too few keys to search for: {}", keys.len());
@@ -100,25 +76,11 @@ fn keys_appear_only_in_documented_secrets() {
     let ns = namespace.name.as_str();
     text(
         "resources",
-        &[
-            "-n",
-            ns,
-            "get",
-            "getvpngroups,securityassociations,groupmembers",
-            "-o",
-            "yaml",
-        ],
+        &["-n", ns, "get", "getvpngroups,securityassociations,groupmembers", "-o", "yaml"],
     );
     text(
         "objects",
-        &[
-            "-n",
-            ns,
-            "get",
-            "pods,statefulsets,configmaps,services,networkpolicies",
-            "-o",
-            "yaml",
-        ],
+        &["-n", ns, "get", "pods,statefulsets,configmaps,services,networkpolicies", "-o", "yaml"],
     );
     text("events", &["-n", ns, "get", "events", "-o", "yaml"]);
     text("key server's log", &["-n", ns, "logs", "wan-ks-0"]);
@@ -136,14 +98,7 @@ fn keys_appear_only_in_documented_secrets() {
     );
     text(
         "operator",
-        &[
-            "-n",
-            OPERATOR_NAMESPACE,
-            "get",
-            "deployments,configmaps,leases",
-            "-o",
-            "yaml",
-        ],
+        &["-n", OPERATOR_NAMESPACE, "get", "deployments,configmaps,leases", "-o", "yaml"],
     );
     for (pod, binary) in [("wan-ks-0", "keyserver"), ("left", "gm-sidecar")] {
         let object = namespace.json(&["pod", pod]).expect("a pod");
@@ -165,9 +120,5 @@ fn keys_appear_only_in_documented_secrets() {
             assert!(!text.contains(marker), "`{marker}` is in {source}");
         }
     }
-    println!(
-        "searched for {} secrets in {} outputs",
-        keys.len(),
-        texts.len()
-    );
+    println!("searched for {} secrets in {} outputs", keys.len(), texts.len());
 }

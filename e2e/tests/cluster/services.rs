@@ -100,26 +100,13 @@ fn headless_service_grpc_probe_and_dns_work_for_protected_database() {
     namespace.apply(&database_manifests()).expect("applied");
     namespace.apply(&outsider_pod()).expect("applied");
     namespace
-        .apply(&member_pod(
-            "client",
-            "wan",
-            NODES[0],
-            &["sleep", "86400"],
-            "",
-        ))
+        .apply(&member_pod("client", "wan", NODES[0], &["sleep", "86400"], ""))
         .expect("applied");
-    namespace
-        .wait_for_group_ready("wan", TIMEOUT)
-        .expect("key servers");
-    let server = namespace
-        .wait_for_pod_ready("database", TIMEOUT)
-        .expect("the gRPC readiness probe passes");
-    let client = namespace
-        .wait_for_pod_ready("client", TIMEOUT)
-        .expect("ready");
-    namespace
-        .wait_for_pod_ready("stranger", TIMEOUT)
-        .expect("ready");
+    namespace.wait_for_group_ready("wan", TIMEOUT).expect("key servers");
+    let server =
+        namespace.wait_for_pod_ready("database", TIMEOUT).expect("the gRPC readiness probe passes");
+    let client = namespace.wait_for_pod_ready("client", TIMEOUT).expect("ready");
+    namespace.wait_for_pod_ready("stranger", TIMEOUT).expect("ready");
     let watch = ClusterCapture::start(&cluster, &*NODES).expect("captures");
     watch.add_members([client, server]);
     let counted = cluster
@@ -140,20 +127,12 @@ fn headless_service_grpc_probe_and_dns_work_for_protected_database() {
         .expect("written and read");
     assert_eq!(counted.trim(), "100");
     let captured = watch.finish().expect("a complete capture");
-    println!(
-        "database: {} ESP packets, {} unencrypted",
-        captured.esp, captured.plaintext
-    );
+    println!("database: {} ESP packets, {} unencrypted", captured.esp, captured.plaintext);
     assert!(captured.esp > 400, "{captured:?}");
     assert_eq!(captured.plaintext, 0, "{captured:?}");
     for pod in ["stranger", "client"] {
         let text = cluster
-            .exec(
-                &namespace.name,
-                pod,
-                "main",
-                &["probe", "resolve-rate", "database", "3"],
-            )
+            .exec(&namespace.name, pod, "main", &["probe", "resolve-rate", "database", "3"])
             .expect("resolved");
         println!("{pod}: {}", text.trim());
         let rate: Value = serde_json::from_str(&text).expect("JSON");
@@ -172,40 +151,24 @@ mod alone {
         namespace.apply(&group_manifest("wan", 1)).expect("applied");
         namespace.apply(&server_manifests(3)).expect("applied");
         namespace
-            .apply(&member_pod(
-                "client",
-                "wan",
-                NODES[0],
-                &["sleep", "86400"],
-                "",
-            ))
+            .apply(&member_pod("client", "wan", NODES[0], &["sleep", "86400"], ""))
             .expect("applied");
-        namespace
-            .wait_for_group_ready("wan", TIMEOUT)
-            .expect("key servers");
+        namespace.wait_for_group_ready("wan", TIMEOUT).expect("key servers");
         cluster
             .wait_for_rollout(&namespace.name, "deployment/server", TIMEOUT)
             .expect("probes by HTTP, TCP and exec pass on protected pods");
-        let client = namespace
-            .wait_for_pod_ready("client", TIMEOUT)
-            .expect("ready");
+        let client = namespace.wait_for_pod_ready("client", TIMEOUT).expect("ready");
         let send_requests = |name: &str, count: &str| -> Value {
             let text = cluster
-                .exec(
-                    &namespace.name,
-                    "client",
-                    "main",
-                    &["probe", "tcp-get", name, count],
-                )
+                .exec(&namespace.name, "client", "main", &["probe", "tcp-get", name, count])
                 .expect("the probe runs");
             serde_json::from_str(&text).expect("JSON")
         };
         let watch = ClusterCapture::start(&cluster, &*NODES).expect("captures");
         watch.add_members([client]);
         let protect_servers = || {
-            let pods = cluster
-                .items(&["-n", &namespace.name, "pods", "-l", "app=server"])
-                .expect("pods");
+            let pods =
+                cluster.items(&["-n", &namespace.name, "pods", "-l", "app=server"]).expect("pods");
             watch.add_members(pods.iter().filter_map(|pod| parse_pod_ip(pod).ok()));
             pods
         };
@@ -230,12 +193,7 @@ mod alone {
             for replicas in ["1", "4"] {
                 std::thread::sleep(Duration::from_secs(1));
                 namespace
-                    .kubectl(&[
-                        "scale",
-                        "deployment",
-                        "server",
-                        &format!("--replicas={replicas}"),
-                    ])
+                    .kubectl(&["scale", "deployment", "server", &format!("--replicas={replicas}")])
                     .expect("scaled");
                 cluster
                     .wait_for_rollout(&namespace.name, "deployment/server", TIMEOUT)
@@ -244,12 +202,10 @@ mod alone {
             }
             let pods = protect_servers();
             // Skip pods that are still terminating after the scale-down.
-            let mut live_pods = pods
-                .iter()
-                .filter(|pod| pod["metadata"]["deletionTimestamp"].is_null());
-            let victim = live_pods.next().expect("a server")["metadata"]["name"]
-                .as_str()
-                .expect("a name");
+            let mut live_pods =
+                pods.iter().filter(|pod| pod["metadata"]["deletionTimestamp"].is_null());
+            let victim =
+                live_pods.next().expect("a server")["metadata"]["name"].as_str().expect("a name");
             namespace
                 .kubectl(&["delete", "pod", victim, "--grace-period=0", "--force"])
                 .expect("killed");
@@ -257,10 +213,7 @@ mod alone {
         });
         println!("while endpoints go 3, 1, 4 and one is killed: {changing}");
         let failed = changing["failed"].as_u64().expect("a count");
-        assert!(
-            failed <= 10,
-            "more requests failed than the killed pod accounts for: {changing}"
-        );
+        assert!(failed <= 10, "more requests failed than the killed pod accounts for: {changing}");
         cluster
             .wait_for_rollout(&namespace.name, "deployment/server", TIMEOUT)
             .expect("the Deployment recovers");
@@ -273,19 +226,11 @@ mod alone {
         .expect("answered");
 
         let resolved = cluster
-            .exec(
-                &namespace.name,
-                "client",
-                "main",
-                &["probe", "resolve", "server"],
-            )
+            .exec(&namespace.name, "client", "main", &["probe", "resolve", "server"])
             .expect("names are resolved");
         assert!(resolved.contains("10."), "{resolved}");
         let captured = watch.finish().expect("a complete capture");
-        println!(
-            "{} ESP packets, {} unencrypted",
-            captured.esp, captured.plaintext
-        );
+        println!("{} ESP packets, {} unencrypted", captured.esp, captured.plaintext);
         assert!(captured.esp > 1000, "{captured:?}");
         assert_eq!(captured.plaintext, 0, "{captured:?}");
     }

@@ -99,10 +99,8 @@ impl EchoPod {
     pub(crate) fn start<const N: usize>(pods: [(&Namespace<'_>, &str, usize); N]) -> [Self; N] {
         for (namespace, name, node) in pods {
             let manifest = pod_manifest(name, NODES[node], "sleep 86400").to_string();
-            Cluster::wait_for("admission", TIMEOUT, || {
-                namespace.apply(&manifest).map(Some)
-            })
-            .expect("admitted");
+            Cluster::wait_for("admission", TIMEOUT, || namespace.apply(&manifest).map(Some))
+                .expect("admitted");
         }
         pods.map(|(namespace, name, _)| Self::attach(namespace, name))
     }
@@ -126,28 +124,19 @@ impl EchoPod {
     }
 
     pub(crate) fn wait_until_it_reaches(&self, to: SocketAddr) {
-        Cluster::wait_for("a connection", TIMEOUT, || {
-            Ok(self.reaches(to).then_some(()))
-        })
-        .expect("connected");
+        Cluster::wait_for("a connection", TIMEOUT, || Ok(self.reaches(to).then_some(())))
+            .expect("connected");
     }
 }
 
 /// Waits until `object` has a condition of type `kind` whose JSON contains `text`.
 #[track_caller]
 pub(crate) fn wait_for_condition(namespace: &Namespace<'_>, object: &str, kind: &str, text: &str) {
-    let found = Cluster::wait_for(
-        &format!("{kind} of {object} to say {text}"),
-        TIMEOUT,
-        || {
-            let conditions = namespace.json(&[object])?["status"]["conditions"].take();
-            let mut all = conditions.as_array().into_iter().flatten();
-            ensure!(
-                all.any(|it| it["type"] == kind && it.to_string().contains(text)),
-                "{conditions}"
-            );
-            Ok(Some(()))
-        },
-    );
+    let found = Cluster::wait_for(&format!("{kind} of {object} to say {text}"), TIMEOUT, || {
+        let conditions = namespace.json(&[object])?["status"]["conditions"].take();
+        let mut all = conditions.as_array().into_iter().flatten();
+        ensure!(all.any(|it| it["type"] == kind && it.to_string().contains(text)), "{conditions}");
+        Ok(Some(()))
+    });
     found.expect("the condition");
 }

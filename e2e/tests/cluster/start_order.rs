@@ -90,9 +90,7 @@ mod alone {
         };
         let before = own_pods();
         let value = format!("--value={APPLICATION_PRIORITY}");
-        cluster
-            .kubectl(&["create", "priorityclass", "priority", &value])
-            .expect("created");
+        cluster.kubectl(&["create", "priorityclass", "priority", &value]).expect("created");
         for (name, node) in ["left", "right"].into_iter().zip(*NODES) {
             let cpu = json!({ "cpu": format!("{}m", available_millicores(&cluster, node)) });
             let pod = json!({
@@ -113,9 +111,7 @@ mod alone {
             tenant.wait_for_pod_ready(name, TIMEOUT).expect("ready");
         }
         assert_eq!(own_pods(), before);
-        tenant
-            .kubectl(&["delete", "pods", "left", "right"])
-            .expect("deleted");
+        tenant.kubectl(&["delete", "pods", "left", "right"]).expect("deleted");
     }
 
     #[test]
@@ -135,9 +131,7 @@ mod alone {
                 "rules": [{ "apiGroups": [""], "apiVersions": ["v1"], "operations": ["CREATE"], "resources": ["pods"] }],
             }],
         });
-        namespace
-            .apply(&configuration.to_string())
-            .expect("applied");
+        namespace.apply(&configuration.to_string()).expect("applied");
         let cause = "`pods.example.com` of ValidatingWebhookConfiguration `e2e-policy`";
 
         let protect = ["protect", "namespace", &namespace.name, "--timeout=10s"];

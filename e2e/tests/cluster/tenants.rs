@@ -15,9 +15,7 @@ const MEMBER: &str = "groupmember/protected";
 
 fn run_as_tenant(namespace: &Namespace<'_>, arguments: &[&str], input: &Value) -> Result<String> {
     let all = [&["--as=e2e-tenant", "-n", &namespace.name], arguments].concat();
-    namespace
-        .cluster
-        .kubectl_with_input(&all, &input.to_string())
+    namespace.cluster.kubectl_with_input(&all, &input.to_string())
 }
 
 /// Returns a disruptive value for every field of a GroupMember.
@@ -55,31 +53,18 @@ struct Tenants<'a> {
 impl Tenants<'_> {
     /// Tries connections between the namespaces, and checks the victim's own traffic.
     fn check(&self, phase: &str, plaintext: &NodeFilter<'_>) {
-        let reached = [
-            self.own[0].reaches(self.other.server()),
-            self.other.reaches(self.own[0].server()),
-        ];
-        self.load
-            .check(&format!("{phase} (between the namespaces: {reached:?})"));
+        let reached =
+            [self.own[0].reaches(self.other.server()), self.other.reaches(self.own[0].server())];
+        self.load.check(&format!("{phase} (between the namespaces: {reached:?})"));
         assert!(!plaintext.has_seen_packets(), "plaintext after {phase}");
-        wait_for_condition(
-            self.victim,
-            MEMBER,
-            "Migrated",
-            "members are at Bidirectional",
-        );
+        wait_for_condition(self.victim, MEMBER, "Migrated", "members are at Bidirectional");
     }
 
     /// Applies a merge patch, and waits until the operator has done what it will. Returns whether
     /// the API server accepted the patch.
     fn patch(&self, patch: &Value) -> bool {
-        let arguments = [
-            "patch",
-            MEMBER,
-            "--type=merge",
-            "-p",
-            &json!({ "spec": patch }).to_string(),
-        ];
+        let arguments =
+            ["patch", MEMBER, "--type=merge", "-p", &json!({ "spec": patch }).to_string()];
         if let Err(error) = run_as_tenant(self.tenant, &arguments, &Value::Null) {
             println!("{error:#}");
             return false;
@@ -116,12 +101,8 @@ impl Tenants<'_> {
 
     fn restore(&self, original: &Value) {
         let patch = json!([{ "op": "replace", "path": "/spec", "value": original }]).to_string();
-        run_as_tenant(
-            self.tenant,
-            &["patch", MEMBER, "--type=json", "-p", &patch],
-            &Value::Null,
-        )
-        .expect("restored");
+        run_as_tenant(self.tenant, &["patch", MEMBER, "--type=json", "-p", &patch], &Value::Null)
+            .expect("restored");
         self.wait_until_idle();
     }
 }
@@ -153,46 +134,26 @@ mod alone {
         let cluster = Cluster::connect().expect("a cluster");
         let [victim, tenant] = &["e2e-victim", "e2e-tenant"]
             .map(|it| Namespace::new(&cluster, it).expect("a namespace"));
-        let binding = [
-            "create",
-            "rolebinding",
-            "tenant",
-            "--clusterrole=edit",
-            "--user=e2e-tenant",
-        ];
+        let binding =
+            ["create", "rolebinding", "tenant", "--clusterrole=edit", "--user=e2e-tenant"];
         tenant.kubectl(&binding).expect("bound");
         let group = SharedGroup::new(&cluster, "e2e-tenants-keys", &[victim, tenant]);
-        let [first, second, other] = EchoPod::start([
-            (victim, "first", 0),
-            (victim, "second", 1),
-            (tenant, "other", 1),
-        ]);
+        let [first, second, other] =
+            EchoPod::start([(victim, "first", 0), (victim, "second", 1), (tenant, "other", 1)]);
         group.expect("protect", &[victim, tenant], &[], (0, "is encrypted"));
         let mut load = Load::default();
         load.add_persistent_client(&first.network, second.server(), false);
         load.add_reconnecting_client(&second.network, first.server());
-        let test = Tenants {
-            victim,
-            tenant,
-            own: [first, second],
-            other,
-            load,
-        };
+        let test = Tenants { victim, tenant, own: [first, second], other, load };
         let ([first, second], other) = (&test.own, &test.other);
         let original = &tenant.json(&[MEMBER]).expect("a GroupMember")["spec"];
 
-        let definition = cluster
-            .json(&["customresourcedefinition", "groupmembers.getvpn.dev"])
-            .expect("a CRD");
+        let definition =
+            cluster.json(&["customresourcedefinition", "groupmembers.getvpn.dev"]).expect("a CRD");
         let schema =
             &definition["spec"]["versions"][0]["schema"]["openAPIV3Schema"]["properties"]["spec"];
-        let keys = |it: &Value| {
-            it.as_object()
-                .expect("fields")
-                .keys()
-                .cloned()
-                .collect::<BTreeSet<_>>()
-        };
+        let keys =
+            |it: &Value| it.as_object().expect("fields").keys().cloned().collect::<BTreeSet<_>>();
         let tried: BTreeSet<_> = hostile_specs("").iter().flat_map(keys).collect();
         assert_eq!(tried, keys(&schema["properties"]));
 
@@ -201,12 +162,7 @@ mod alone {
         test.try_every_field(original, &plaintext);
         first.wait_until_it_reaches(other.server());
         wait_for_condition(victim, MEMBER, "PlaintextSent", "`e2e-tenant`");
-        wait_for_condition(
-            &group.home,
-            "getvpngroup/g",
-            "PlaintextSent",
-            "`e2e-tenant`",
-        );
+        wait_for_condition(&group.home, "getvpngroup/g", "PlaintextSent", "`e2e-tenant`");
         drop(plaintext);
         let control = count_plaintext(&cluster, &[first], &[other]);
         assert!(first.reaches(other.server()) && control.has_seen_packets());
@@ -219,17 +175,9 @@ mod alone {
         run_as_tenant(tenant, &["create", "-f", "-"], &opted_out).expect("created");
         let opted_out = &EchoPod::attach(tenant, "opted-out");
         wait_for_condition(victim, MEMBER, "PlaintextDropped", "`e2e-tenant`");
-        wait_for_condition(
-            &group.home,
-            "getvpngroup/g",
-            "PlaintextDropped",
-            "`e2e-tenant`",
-        );
-        let plaintext = count_plaintext(
-            &cluster,
-            &[first, second],
-            &[first, second, other, opted_out],
-        );
+        wait_for_condition(&group.home, "getvpngroup/g", "PlaintextDropped", "`e2e-tenant`");
+        let plaintext =
+            count_plaintext(&cluster, &[first, second], &[first, second, other, opted_out]);
         assert!(!first.reaches(opted_out.server()) && !opted_out.reaches(first.server()));
         first.wait_until_it_reaches(other.server());
         let annotate = |annotation| {
@@ -247,11 +195,9 @@ mod alone {
         let label = ["label", "pod", "other", "getvpn.dev/inject=disabled"];
         run_as_tenant(tenant, &label, &Value::Null).expect("labelled");
         let has_left = || {
-            Ok(
-                tenant.json(&["pod/other"])?["metadata"]["labels"]["getvpn.dev/role"]
-                    .is_null()
-                    .then_some(()),
-            )
+            Ok(tenant.json(&["pod/other"])?["metadata"]["labels"]["getvpn.dev/role"]
+                .is_null()
+                .then_some(()))
         };
         Cluster::wait_for("the pod to leave", TIMEOUT, has_left).expect("left");
         test.check("a running pod opted out", &plaintext);
@@ -272,16 +218,11 @@ fn try_other_resources(group: &SharedGroup<'_>, tenant: &Namespace<'_>) {
         "-p",
         r#"{"spec":{"direction":"ReceiveOnly"},"status":{"observedGeneration":9}}"#,
     ];
-    for (namespace, target) in [
-        (&group.home, &["getvpngroup/g"][..]),
-        (tenant, &[MEMBER, "--subresource=status"]),
-    ] {
-        let error = run_as_tenant(
-            namespace,
-            &[&["patch"], target, &patch].concat(),
-            &Value::Null,
-        )
-        .expect_err("refused");
+    for (namespace, target) in
+        [(&group.home, &["getvpngroup/g"][..]), (tenant, &[MEMBER, "--subresource=status"])]
+    {
+        let error = run_as_tenant(namespace, &[&["patch"], target, &patch].concat(), &Value::Null)
+            .expect_err("refused");
         assert!(format!("{error:#}").contains("forbidden"), "{error:#}");
     }
     let create = |kind: &str, spec: Value| {
@@ -290,16 +231,10 @@ fn try_other_resources(group: &SharedGroup<'_>, tenant: &Namespace<'_>) {
     };
     let foreign = json!({ "name": "g", "namespace": group.home.name });
     let deny = json!([{ "name": "all", "action": "Deny", "source": "0.0.0.0/0", "destination": "0.0.0.0/0" }, { "name": "rest", "action": "Permit", "between": "Members" }]);
-    create(
-        "SecurityAssociation",
-        json!({ "groupRef": foreign, "order": 1, "rules": deny }),
-    )
-    .expect_err("refused");
-    create(
-        "GetVpnGroup",
-        json!({ "groupID": 100, "keyServersFrom": { "groupRef": foreign } }),
-    )
-    .expect_err("refused");
+    create("SecurityAssociation", json!({ "groupRef": foreign, "order": 1, "rules": deny }))
+        .expect_err("refused");
+    create("GetVpnGroup", json!({ "groupID": 100, "keyServersFrom": { "groupRef": foreign } }))
+        .expect_err("refused");
     create(
         "SecurityAssociation",
         json!({ "groupRef": { "name": "g" }, "order": 1, "rules": deny }),

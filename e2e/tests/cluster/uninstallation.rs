@@ -29,11 +29,7 @@ const CLUSTER_SCOPED_KINDS: &str = "customresourcedefinitions,mutatingwebhookcon
 validatingadmissionpolicies,validatingadmissionpolicybindings,clusterroles,clusterrolebindings";
 
 pub(crate) fn chart_path(path: &str) -> String {
-    PathBuf::from(env!("CARGO_MANIFEST_DIR"))
-        .join("../charts")
-        .join(path)
-        .display()
-        .to_string()
+    PathBuf::from(env!("CARGO_MANIFEST_DIR")).join("../charts").join(path).display().to_string()
 }
 
 pub(crate) fn helm(cluster: &Cluster, arguments: &[&str]) -> Result<String> {
@@ -85,11 +81,7 @@ fn node_leftovers(cluster: &Cluster) -> Vec<String> {
         }
         let metadata = &cluster.json(&["node", node]).expect("a node")["metadata"];
         for field in ["labels", "annotations"] {
-            let keys = metadata[field]
-                .as_object()
-                .into_iter()
-                .flatten()
-                .map(|(key, _)| key);
+            let keys = metadata[field].as_object().into_iter().flatten().map(|(key, _)| key);
             found.extend(keys.filter(|key| key.contains("getvpn")).cloned());
         }
     }
@@ -103,12 +95,8 @@ fn assert_pods_start(namespace: &Namespace<'_>) {
         "{{apiVersion: v1, kind: Pod, metadata: {{name: free}}, spec: {{terminationGracePeriodSeconds: 0, containers: [{{name: main, image: {TOOLS_IMAGE}, command: [sleep, \"600\"]}}]}}}}"
     );
     namespace.apply(&pod).expect("the pod is admitted");
-    namespace
-        .wait_for_pod_ready("free", TIMEOUT)
-        .expect("started");
-    namespace
-        .kubectl(&["delete", "pod", "free"])
-        .expect("deleted");
+    namespace.wait_for_pod_ready("free", TIMEOUT).expect("started");
+    namespace.kubectl(&["delete", "pod", "free"]).expect("deleted");
 }
 
 /// Starts pods, reinstalls getvpn, and asserts that the pods join even though getvpn's CNI plugin
@@ -124,9 +112,7 @@ fn assert_preexisting_pods_join(cluster: &Cluster, namespace: &Namespace<'_>) {
     let objects = group_manifest("late", 1) + "  placement: Node\n";
     namespace.apply(&objects).expect("applied");
     crate::roles::check_group_namespaces(namespace);
-    namespace
-        .wait_for_group_ready("late", TIMEOUT)
-        .expect("served");
+    namespace.wait_for_group_ready("late", TIMEOUT).expect("served");
     wait_for_registered_pods(namespace, "late", 2);
     let try_ping = || ping(namespace, "left", addresses[1]).map(Some);
     Cluster::wait_for("both to have keys", TIMEOUT, try_ping).expect("members");
@@ -149,20 +135,13 @@ fn check_kustomize_install(cluster: &Cluster, namespace: &Namespace<'_>) {
     quickstart.apply().expect("the example runs");
     let captured = quickstart.capture().expect("a capture");
     assert!(captured.esp > 20 && captured.plaintext == 0, "{captured:?}");
-    let difference = cluster
-        .kubectl(&["diff", "--server-side", "-k", &base])
-        .expect("no difference");
+    let difference =
+        cluster.kubectl(&["diff", "--server-side", "-k", &base]).expect("no difference");
     assert_eq!(difference, "");
     // The group is refused until the API server's admission cache shows its namespace's deletion.
     Cluster::wait_for("the deletion", TIMEOUT, || quickstart.delete().map(Some)).expect("deleted");
     cluster
-        .kubectl(&[
-            "delete",
-            "-k",
-            &base,
-            "--ignore-not-found",
-            "--timeout=300s",
-        ])
+        .kubectl(&["delete", "-k", &base, "--ignore-not-found", "--timeout=300s"])
         .expect("removed");
     assert_eq!(cluster_leftovers(cluster), Vec::<String>::new());
     assert_pods_start(namespace);
@@ -172,40 +151,18 @@ fn check_kustomize_install(cluster: &Cluster, namespace: &Namespace<'_>) {
 fn check_failed_removal(cluster: &Cluster, namespace: &Namespace<'_>) {
     let chart = chart_path("getvpn");
     let values = "--set=global.imagesOnNodes=true";
-    helm(
-        cluster,
-        &[
-            "install",
-            "getvpn",
-            &chart,
-            values,
-            "--create-namespace",
-            "--wait",
-        ],
-    )
-    .expect("installed");
+    helm(cluster, &["install", "getvpn", &chart, values, "--create-namespace", "--wait"])
+        .expect("installed");
     namespace.apply(&group_manifest("wan", 1)).expect("applied");
-    namespace
-        .wait_for_group_ready("wan", TIMEOUT)
-        .expect("served");
-    let label = [
-        "label",
-        "namespace",
-        &namespace.name,
-        "getvpn.dev/injection=enabled",
-        "--overwrite",
-    ];
+    namespace.wait_for_group_ready("wan", TIMEOUT).expect("served");
+    let label =
+        ["label", "namespace", &namespace.name, "getvpn.dev/injection=enabled", "--overwrite"];
     cluster.kubectl(&label).expect("labelled");
     let delete = ["delete", "namespace", OPERATOR_NAMESPACE, "--timeout=300s"];
     cluster.kubectl(&delete).expect("deleted");
 
-    let uninstall = [
-        "uninstall",
-        "--delete-keys",
-        "--yes",
-        "--operator-namespace",
-        OPERATOR_NAMESPACE,
-    ];
+    let uninstall =
+        ["uninstall", "--delete-keys", "--yes", "--operator-namespace", OPERATOR_NAMESPACE];
     let (code, stdout, stderr) = Plugin::new(namespace).run(&uninstall, None);
     assert_eq!(code, 0, "{stdout}{stderr}");
     assert_eq!(cluster_leftovers(cluster), Vec::<String>::new());
@@ -215,10 +172,8 @@ fn check_failed_removal(cluster: &Cluster, namespace: &Namespace<'_>) {
 
 /// Creates the group `wan` in `keys`, and a pod in `namespace` whose member runs on its node.
 fn start_node_member(keys: &Namespace<'_>, namespace: &Namespace<'_>) {
-    let objects = group_manifest("wan", 1).replace(
-        "  identity:",
-        "  allowedNamespaces: { from: All }\n  identity:",
-    );
+    let objects = group_manifest("wan", 1)
+        .replace("  identity:", "  allowedNamespaces: { from: All }\n  identity:");
     let (group, member) = objects.rsplit_once("---").expect("several objects");
     keys.apply(group).expect("applied");
     let reference = format!("groupRef: {{ namespace: {},", keys.name);
@@ -242,20 +197,9 @@ fn a_deleted_group_serves_its_pods_until_its_namespace_is_deleted() {
         json!([pod["metadata"]["uid"], pod["metadata"]["deletionTimestamp"]])
     };
     let key_server = find_key_server();
-    keys.kubectl(&[
-        "delete",
-        "getvpngroup",
-        "wan",
-        "--cascade=foreground",
-        "--wait=false",
-    ])
-    .expect("accepted");
-    wait_for_condition(
-        &keys,
-        "getvpngroup/wan",
-        "DeletionWaiting",
-        "`e2e-in-use-pods/wan`",
-    );
+    keys.kubectl(&["delete", "getvpngroup", "wan", "--cascade=foreground", "--wait=false"])
+        .expect("accepted");
+    wait_for_condition(&keys, "getvpngroup/wan", "DeletionWaiting", "`e2e-in-use-pods/wan`");
     let pod = member_pod("late", "wan", NODES[1], &["sleep", "86400"], "");
     users.apply(&pod).expect("applied");
     wait_for_registered_pods(&users, "wan", 2);
@@ -283,50 +227,32 @@ mod alone {
 
         // The member's node loses its agent, whichever value or tool causes it.
         let elsewhere = json!({ "kubernetes.io/hostname": NODES[1] });
-        let taint = |taint| {
-            cluster
-                .kubectl(&["taint", "node", NODES[0], taint])
-                .expect("tainted")
-        };
+        let taint = |taint| cluster.kubectl(&["taint", "node", NODES[0], taint]).expect("tainted");
         taint("e2e=special:NoSchedule");
         let refusals =
             [("nodeSelector", &elsewhere), ("tolerations", &json!([]))].map(|(field, value)| {
                 let set = format!("--set-json=nodeAgent.{field}={value}");
-                let by_helm = helm(
-                    &cluster,
-                    &[&upgrade[..4], &[&set, "--dry-run=server"]].concat(),
-                );
+                let by_helm =
+                    helm(&cluster, &[&upgrade[..4], &[&set, "--dry-run=server"]].concat());
                 let patch =
                     json!({ "spec": { "template": { "spec": { field: value } } } }).to_string();
                 let daemon_set = ["daemonset/getvpn-node-agent", "-n", OPERATOR_NAMESPACE];
                 let command = ["patch", "--type=merge", "--dry-run=server", "-p", &patch];
-                (
-                    field,
-                    [
-                        by_helm,
-                        cluster.kubectl(&[&command[..], &daemon_set].concat()),
-                    ],
-                )
+                (field, [by_helm, cluster.kubectl(&[&command[..], &daemon_set].concat())])
             });
         taint("e2e-");
         for (field, results) in refusals {
             for result in results {
                 let refusal = format!("{:#}", result.expect_err(field));
-                assert!(
-                    refusal.contains(field) && refusal.contains("would cut off"),
-                    "{refusal}"
-                );
+                assert!(refusal.contains(field) && refusal.contains("would cut off"), "{refusal}");
             }
         }
         let own_node = format!(
             r#"--set-json=nodeAgent.nodeSelector={{"kubernetes.io/hostname":"{}"}}"#,
             NODES[0]
         );
-        helm(
-            &cluster,
-            &[&upgrade[..4], &[&own_node, "--dry-run=server"]].concat(),
-        )
-        .expect("the other node has no members");
+        helm(&cluster, &[&upgrade[..4], &[&own_node, "--dry-run=server"]].concat())
+            .expect("the other node has no members");
 
         let status = helm(&cluster, &["status", "getvpn", "-o", "json"]).expect("a release");
         let status: serde_json::Value = serde_json::from_str(&status).expect("JSON");
@@ -347,9 +273,7 @@ mod alone {
         on_hook(&["delete"]).expect("deleted");
 
         let released = format!("{}=now", crds::pod::RELEASED_LABEL);
-        cluster
-            .kubectl(&["label", "namespace", &namespace.name, &released])
-            .expect("labelled");
+        cluster.kubectl(&["label", "namespace", &namespace.name, &released]).expect("labelled");
         disable_agents().expect("released pods need no agent");
     }
 
@@ -366,13 +290,7 @@ mod alone {
         add_node_group_member(&namespace, "");
         for (pod, node) in [("left", NODES[0]), ("right", NODES[1])] {
             namespace
-                .apply(&member_pod(
-                    pod,
-                    group_label_for_node(node),
-                    node,
-                    &["sleep", "86400"],
-                    "",
-                ))
+                .apply(&member_pod(pod, group_label_for_node(node), node, &["sleep", "86400"], ""))
                 .expect("applied");
         }
         let addresses =
@@ -409,17 +327,12 @@ mod alone {
         let report = traffic.stop().expect("a report");
         let captured = watch.finish().expect("a complete capture");
         println!("two upgrades of the release: {report:?}, {captured:?}");
-        assert_eq!(
-            (report.lost(), captured.plaintext),
-            (0, 0),
-            "{report:?} {captured:?}"
-        );
+        assert_eq!((report.lost(), captured.plaintext), (0, 0), "{report:?} {captured:?}");
 
         // The live objects match the chart, so GitOps tools see no drift.
         let manifest = helm(&cluster, &["get", "manifest", "getvpn"]).expect("the manifest");
-        let difference = cluster
-            .kubectl_with_input(&["diff", "-f", "-"], &manifest)
-            .expect("no difference");
+        let difference =
+            cluster.kubectl_with_input(&["diff", "-f", "-"], &manifest).expect("no difference");
         assert_eq!(difference, "");
 
         assert_ne!(node_leftovers(&cluster), Vec::<String>::new());
@@ -438,24 +351,14 @@ mod alone {
         let (code, output) = uninstall(&[], Some("n"));
         assert!(code == 2 && output.contains("uninstall the Helm release getvpn"));
         // The sidecar's pod has no workload that would restart it.
-        namespace
-            .kubectl(&["delete", "pod", "left"])
-            .expect("deleted");
+        namespace.kubectl(&["delete", "pod", "left"]).expect("deleted");
         assert_eq!(uninstall(&[], Some("y")).0, 0);
-        let list_keys = || {
-            namespace
-                .kubectl(&["get", "pvc,secrets", "-o", "name"])
-                .expect("listed")
-        };
-        assert_eq!(
-            list_keys(),
-            "persistentvolumeclaim/state-wan-ks-0\nsecret/wan-ks-sealing\n"
-        );
+        let list_keys =
+            || namespace.kubectl(&["get", "pvc,secrets", "-o", "name"]).expect("listed");
+        assert_eq!(list_keys(), "persistentvolumeclaim/state-wan-ks-0\nsecret/wan-ks-sealing\n");
         assert_eq!(uninstall(&["--delete-keys", "--yes"], None).0, 0);
-        Cluster::wait_for("the keys to go", TIMEOUT, || {
-            Ok(list_keys().is_empty().then_some(()))
-        })
-        .expect("deleted");
+        Cluster::wait_for("the keys to go", TIMEOUT, || Ok(list_keys().is_empty().then_some(())))
+            .expect("deleted");
         assert_eq!(cluster_leftovers(&cluster), Vec::<String>::new());
         assert_eq!(node_leftovers(&cluster), Vec::<String>::new());
         assert_pods_start(&namespace);

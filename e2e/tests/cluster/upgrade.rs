@@ -39,10 +39,7 @@ impl<'a> UpgradeShell<'a> {
             version: std::env::var("GETVPN_UPGRADE_VERSION")?,
             home: tempfile::tempdir()?,
         };
-        std::fs::copy(
-            namespace.cluster.paths.kubeconfig(),
-            shell.home.path().join("kubeconfig"),
-        )?;
+        std::fs::copy(namespace.cluster.paths.kubeconfig(), shell.home.path().join("kubeconfig"))?;
         shell.run(&format!(
             "kubectl config set-context --current --namespace {}\n\
              tar -xzf kubectl-getvpn-{}-linux-{}.tar.gz -C \"$HOME\" kubectl-getvpn",
@@ -83,11 +80,7 @@ impl<'a> UpgradeShell<'a> {
 }
 
 fn architecture() -> &'static str {
-    if cfg!(target_arch = "aarch64") {
-        "arm64"
-    } else {
-        "amd64"
-    }
+    if cfg!(target_arch = "aarch64") { "arm64" } else { "amd64" }
 }
 
 /// Waits until every key server runs `image` and the group is ready.
@@ -114,9 +107,7 @@ fn wait_for_key_server_image(namespace: &Namespace<'_>, image: &str) {
     for pod in ["wan-ks-0", "wan-ks-1", "wan-ks-2"] {
         namespace.wait_for_pod_ready(pod, TIMEOUT).expect("ready");
     }
-    namespace
-        .wait_for_group_ready("wan", TIMEOUT)
-        .expect("served");
+    namespace.wait_for_group_ready("wan", TIMEOUT).expect("served");
 }
 
 /// Two member pods and the port for test traffic between them.
@@ -130,11 +121,7 @@ impl<'a> MemberPair<'a> {
     /// Sends traffic in both directions while `action` runs, and at least 1,000 packets. Returns
     /// the traffic reports and the number of plaintext packets captured.
     fn measure_during(&self, action: impl FnOnce()) -> Result<([TrafficReport; 2], u64)> {
-        let Self {
-            namespace,
-            names,
-            port,
-        } = self;
+        let Self { namespace, names, port } = self;
         let addresses = names.map(|pod| namespace.wait_for_pod_ready(pod, TIMEOUT).expect("ready"));
         let networks = names.map(|pod| PodNetns::attach(namespace.cluster, &namespace.name, pod));
         let networks = networks.map(|network| network.expect("its network"));
@@ -179,49 +166,26 @@ fn application_manifest() -> String {
 /// Waits for the application's rollout, and returns the name of its pod.
 fn application_pod(namespace: &Namespace<'_>) -> String {
     let deployment = "deployment/my-application";
-    namespace
-        .cluster
-        .wait_for_rollout(&namespace.name, deployment, TIMEOUT)
-        .expect("rolled out");
+    namespace.cluster.wait_for_rollout(&namespace.name, deployment, TIMEOUT).expect("rolled out");
     let pods = namespace
         .cluster
         .items(&["-n", &namespace.name, "pods", "-l", "app=my-application"])
         .expect("pods");
-    let pod = pods
-        .iter()
-        .find(|pod| pod["metadata"]["deletionTimestamp"].is_null());
-    pod.expect("a pod")["metadata"]["name"]
-        .as_str()
-        .expect("a name")
-        .to_owned()
+    let pod = pods.iter().find(|pod| pod["metadata"]["deletionTimestamp"].is_null());
+    pod.expect("a pod")["metadata"]["name"].as_str().expect("a name").to_owned()
 }
 
 /// Waits for the operator and the node agents, and returns the tag of their images.
 fn installed_tag(cluster: &Cluster) -> String {
     let mut tags = std::collections::BTreeSet::new();
-    let list = [
-        "get",
-        "-n",
-        OPERATOR_NAMESPACE,
-        "deployments,daemonsets",
-        "-o",
-        "json",
-    ];
+    let list = ["get", "-n", OPERATOR_NAMESPACE, "deployments,daemonsets", "-o", "json"];
     let list: Value = serde_json::from_str(&cluster.kubectl(&list).expect("a list")).expect("JSON");
     for workload in list["items"].as_array().expect("workloads") {
-        let text = |pointer| {
-            workload
-                .pointer(pointer)
-                .and_then(Value::as_str)
-                .expect(pointer)
-        };
+        let text = |pointer| workload.pointer(pointer).and_then(Value::as_str).expect(pointer);
         let name = format!("{}/{}", text("/kind"), text("/metadata/name"));
-        cluster
-            .wait_for_rollout(OPERATOR_NAMESPACE, &name, TIMEOUT)
-            .expect("rolled out");
-        let (_, tag) = text("/spec/template/spec/containers/0/image")
-            .rsplit_once(':')
-            .expect("a tag");
+        cluster.wait_for_rollout(OPERATOR_NAMESPACE, &name, TIMEOUT).expect("rolled out");
+        let (_, tag) =
+            text("/spec/template/spec/containers/0/image").rsplit_once(':').expect("a tag");
         tags.insert(tag.to_owned());
     }
     assert_eq!(tags.len(), 1, "{tags:?}");
@@ -231,11 +195,7 @@ fn installed_tag(cluster: &Cluster) -> String {
 fn assert_no_loss(step: &str, sent: Result<([TrafficReport; 2], u64)>) {
     let (report, unencrypted) = sent.expect("sent");
     println!("{step}: {report:?}, {unencrypted} unencrypted");
-    assert_eq!(
-        (report[0].lost(), report[1].lost(), unencrypted),
-        (0, 0, 0),
-        "{step}: {report:?}"
-    );
+    assert_eq!((report[0].lost(), report[1].lost(), unencrypted), (0, 0, 0), "{step}: {report:?}");
 }
 
 #[test]
@@ -258,33 +218,19 @@ fn an_upgrade_from_a_release_and_the_rollback_lose_no_packet() {
         group = group.replace(&networks, "between: Members");
     }
     namespace.apply(&group).expect("applied");
-    namespace
-        .wait_for_group_ready("wan", TIMEOUT)
-        .expect("served");
-    let has_agents = !cluster
-        .items(&["-n", OPERATOR_NAMESPACE, "daemonsets"])
-        .expect("a list")
-        .is_empty();
+    namespace.wait_for_group_ready("wan", TIMEOUT).expect("served");
+    let has_agents =
+        !cluster.items(&["-n", OPERATOR_NAMESPACE, "daemonsets"]).expect("a list").is_empty();
     if has_agents {
         add_node_group_member(&namespace, "");
     }
     for (pod, node) in ["left", "right"].into_iter().zip(*NODES) {
-        let group = if has_agents {
-            group_label_for_node(node)
-        } else {
-            "wan"
-        };
-        namespace
-            .apply(&member_pod(pod, group, node, &["sleep", "86400"], ""))
-            .expect("applied");
+        let group = if has_agents { group_label_for_node(node) } else { "wan" };
+        namespace.apply(&member_pod(pod, group, node, &["sleep", "86400"], "")).expect("applied");
     }
     namespace.apply(&application_manifest()).expect("applied");
     application_pod(&namespace);
-    let pair = MemberPair {
-        namespace: &namespace,
-        names: ["left", "right"],
-        port: 7000,
-    };
+    let pair = MemberPair { namespace: &namespace, names: ["left", "right"], port: 7000 };
 
     let upgraded = pair.measure_during(|| {
         shell.import_images();
@@ -292,13 +238,8 @@ fn an_upgrade_from_a_release_and_the_rollback_lose_no_packet() {
         assert_eq!(&installed_tag(&cluster), new);
         wait_for_key_server_image(&namespace, &format!("keyserver:{new}"));
         shell.run_guide_block(key_servers);
-        let listed = shell
-            .run("kubectl getvpn keyservers -o json")
-            .expect("key servers");
-        assert_eq!(
-            listed.matches(&format!("\"version\": \"{new}\"")).count(),
-            3
-        );
+        let listed = shell.run("kubectl getvpn keyservers -o json").expect("key servers");
+        assert_eq!(listed.matches(&format!("\"version\": \"{new}\"")).count(), 3);
 
         Cluster::wait_for("sidecars to be counted as outdated", TIMEOUT, || {
             let pods = &namespace.json(&["groupmember", "wan"])?["status"]["pods"];
@@ -308,20 +249,10 @@ fn an_upgrade_from_a_release_and_the_rollback_lose_no_packet() {
         .expect("outdated");
         shell.run_guide_block(sidecars);
         let restarted = application_pod(&namespace);
-        assert_eq!(
-            &namespace.member_state(&restarted).expect("a status")["version"],
-            new
-        );
-        let mixed = MemberPair {
-            namespace: &namespace,
-            names: [&restarted, "right"],
-            port: 7001,
-        };
+        assert_eq!(&namespace.member_state(&restarted).expect("a status")["version"], new);
+        let mixed = MemberPair { namespace: &namespace, names: [&restarted, "right"], port: 7001 };
         let rekey = || drop(shell.run("kubectl getvpn rekey wan").expect("a rekey"));
-        assert_no_loss(
-            "from a restarted pod, with a rekey",
-            mixed.measure_during(rekey),
-        );
+        assert_no_loss("from a restarted pod, with a rekey", mixed.measure_during(rekey));
     });
     assert_no_loss(&format!("from {old} to {new}"), upgraded);
     if has_agents {
@@ -330,11 +261,7 @@ fn an_upgrade_from_a_release_and_the_rollback_lose_no_packet() {
 
     // The pod `new` has never had a released member.
     let names = ["left", if has_agents { "new" } else { "right" }];
-    let second = MemberPair {
-        namespace: &namespace,
-        names,
-        port: 7002,
-    };
+    let second = MemberPair { namespace: &namespace, names, port: 7002 };
     let read_keys =
         || has_agents.then(|| ["right", "new"].map(|pod| read_member_key(&namespace, pod)));
     let keys = read_keys();
@@ -348,10 +275,7 @@ fn an_upgrade_from_a_release_and_the_rollback_lose_no_packet() {
     });
     assert_no_loss("rollback", rolled_back);
     // Earlier releases replace a member's key at each start.
-    assert!(
-        read_keys() == keys || old.as_str() < "0.3",
-        "a member has lost its key"
-    );
+    assert!(read_keys() == keys || old.as_str() < "0.3", "a member has lost its key");
 
     let upgraded = second.measure_during(|| {
         shell.run_guide_block(chart);
@@ -384,24 +308,17 @@ fn read_member_key(namespace: &Namespace<'_>, pod: &str) -> [String; 2] {
 fn pair_keys_wait_for_old_sidecars(namespace: &Namespace<'_>, pair: &MemberPair<'_>) {
     let waiting = pair.measure_during(|| {
         let patch = r#"--patch={"spec":{"transform":{"keying":"Pairs"}}}"#;
-        namespace
-            .kubectl(&["patch", "gvsa", "pods", "--type=merge", patch])
-            .expect("patched");
+        namespace.kubectl(&["patch", "gvsa", "pods", "--type=merge", patch]).expect("patched");
         Cluster::wait_for("a condition that names the old sidecar", TIMEOUT, || {
             let conditions =
                 namespace.json(&["getvpngroup", "wan"])?["status"]["conditions"].to_string();
-            ensure!(
-                conditions.contains("too old") && conditions.contains("left`"),
-                "{conditions}"
-            );
+            ensure!(conditions.contains("too old") && conditions.contains("left`"), "{conditions}");
             Ok(Some(()))
         })
         .expect("named");
     });
     assert_no_loss("while pair keys wait", waiting);
-    namespace
-        .kubectl(&["delete", "pod", "left"])
-        .expect("deleted");
+    namespace.kubectl(&["delete", "pod", "left"]).expect("deleted");
     Cluster::wait_for("pair keys", TIMEOUT, || {
         Ok(namespace
             .member_state(&application_pod(namespace))?
@@ -414,13 +331,7 @@ fn pair_keys_wait_for_old_sidecars(namespace: &Namespace<'_>, pair: &MemberPair<
 
 /// Compares the nftables and routing rules of the upgraded pod `right` with those of a new pod.
 fn assert_no_old_rule(namespace: &Namespace<'_>) {
-    let pod = member_pod(
-        "new",
-        group_label_for_node(NODES[1]),
-        NODES[1],
-        &["sleep", "86400"],
-        "",
-    );
+    let pod = member_pod("new", group_label_for_node(NODES[1]), NODES[1], &["sleep", "86400"], "");
     namespace.apply(&pod).expect("applied");
     let list = |pod| {
         let address = namespace.wait_for_pod_ready(pod, TIMEOUT)?;
@@ -430,11 +341,8 @@ fn assert_no_old_rule(namespace: &Namespace<'_>) {
         let listing = processes::run(
             processes::build_netns_command(&network.name, "sh").args(["-ec", script]),
         )?;
-        let mut lines = Vec::from_iter(
-            listing
-                .lines()
-                .map(|it| it.replace(&address.to_string(), "POD")),
-        );
+        let mut lines =
+            Vec::from_iter(listing.lines().map(|it| it.replace(&address.to_string(), "POD")));
         lines.sort_unstable();
         anyhow::Ok(lines)
     };
@@ -442,10 +350,7 @@ fn assert_no_old_rule(namespace: &Namespace<'_>) {
         let (upgraded, new) = (list("right")?, list("new")?);
         let different = Vec::from_iter(upgraded.iter().filter(|it| !new.contains(it)));
         ensure!(upgraded == new, "only in the upgraded pod: {different:#?}");
-        println!(
-            "an upgraded and a new pod have the same {} lines of rules",
-            new.len()
-        );
+        println!("an upgraded and a new pod have the same {} lines of rules", new.len());
         Ok(Some(()))
     })
     .expect("no old rule");
@@ -459,12 +364,7 @@ fn rule_between_members_waits_for_old_sidecars(namespace: &Namespace<'_>) {
     });
     namespace.apply(&association.to_string()).expect("applied");
     let wait = |condition: &str| {
-        let wait = [
-            "wait",
-            "securityassociation/members",
-            condition,
-            "--timeout=400s",
-        ];
+        let wait = ["wait", "securityassociation/members", condition, "--timeout=400s"];
         namespace
             .kubectl(&[&wait[..], &["-o", "jsonpath={.status.conditions}"]].concat())
             .expect(condition)

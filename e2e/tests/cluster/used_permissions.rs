@@ -83,10 +83,7 @@ fn read_operator_requests(cluster: &Cluster) -> Result<BTreeSet<AuditedRequest>>
                 && let Ok(event) = serde_json::from_str(&line)
             {
                 found.extend(
-                    AuditedRequest::from_audit_event(&event)
-                        .into_iter()
-                        .flatten()
-                        .flatten(),
+                    AuditedRequest::from_audit_event(&event).into_iter().flatten().flatten(),
                 );
             }
         }
@@ -110,16 +107,12 @@ fn grant_cluster_role(cluster: &Cluster, user: &str, rules: &Value) {
         "subjects": [{ "apiGroup": "rbac.authorization.k8s.io", "kind": "User", "name": user }],
     });
     for object in [role, binding] {
-        cluster
-            .kubectl_with_input(&["apply", "-f", "-"], &object.to_string())
-            .expect("applied");
+        cluster.kubectl_with_input(&["apply", "-f", "-"], &object.to_string()).expect("applied");
     }
 }
 
 fn revoke_cluster_role(cluster: &Cluster, user: &str) {
-    cluster
-        .kubectl(&["delete", "clusterrole,clusterrolebinding", user])
-        .expect("deleted");
+    cluster.kubectl(&["delete", "clusterrole,clusterrolebinding", user]).expect("deleted");
 }
 
 /// Asserts that the API server rejects a kubectl command by `user` with an error containing
@@ -168,13 +161,7 @@ fn block_owner_deletion_requires_finalizers_permission() {
         }] },
     });
     let create = ["create", "-f", "-"];
-    assert_rejected(
-        &cluster,
-        USER,
-        &create,
-        &owned,
-        "cannot set blockOwnerDeletion",
-    );
+    assert_rejected(&cluster, USER, &create, &owned, "cannot set blockOwnerDeletion");
     revoke_cluster_role(&cluster, USER);
 }
 
@@ -201,13 +188,7 @@ fn a_policy_with_parameters_requires_permission_for_the_name_asterisk() {
         },
     });
     let create = ["create", "--dry-run=server", "-f", "-"];
-    assert_rejected(
-        &cluster,
-        USER,
-        &create,
-        &policy,
-        "spec.paramKind: Forbidden",
-    );
+    assert_rejected(&cluster, USER, &create, &policy, "spec.paramKind: Forbidden");
     revoke_cluster_role(&cluster, USER);
 }
 
@@ -245,23 +226,13 @@ fn approving_and_signing_csr_requires_signer_permission() {
     });
     let delete = ["delete", "csr", CSR_NAME, "--ignore-not-found"];
     cluster.kubectl(&delete).expect("deleted");
-    cluster
-        .kubectl_with_input(&["create", "-f", "-"], &object.to_string())
-        .expect("created");
+    cluster.kubectl_with_input(&["create", "-f", "-"], &object.to_string()).expect("created");
 
     let approve = ["certificate", "approve", CSR_NAME];
-    assert_rejected(
-        &cluster,
-        USER,
-        &approve,
-        &Value::Null,
-        "not permitted to approve",
-    );
+    assert_rejected(&cluster, USER, &approve, &Value::Null, "not permitted to approve");
 
     cluster.kubectl(&approve).expect("approved");
-    object = cluster
-        .json(&["certificatesigningrequest", CSR_NAME])
-        .expect("the request");
+    object = cluster.json(&["certificatesigningrequest", CSR_NAME]).expect("the request");
     object["status"]["certificate"] = json!(ByteString(certificate.into_bytes()));
     let status =
         format!("/apis/certificates.k8s.io/v1/certificatesigningrequests/{CSR_NAME}/status");
@@ -281,9 +252,7 @@ mod alone {
     fn the_operator_deletes_the_group_of_a_removed_link_and_no_other() {
         let cluster = Cluster::connect().expect("a cluster");
         let kubectl = |command: &str| {
-            let arguments = ["-n", OPERATOR_NAMESPACE]
-                .into_iter()
-                .chain(command.split(' '));
+            let arguments = ["-n", OPERATOR_NAMESPACE].into_iter().chain(command.split(' '));
             cluster.kubectl(&Vec::from_iter(arguments))
         };
         for (id, name, labels) in [
@@ -320,10 +289,8 @@ mod alone {
                             .iter()
                             .any(|request| request.uses_permission(rule, resource, verb));
                     if !used {
-                        unused.push(format!(
-                            "{verb} {resource} ({:?}): {}",
-                            rule.scope, rule.reason
-                        ));
+                        unused
+                            .push(format!("{verb} {resource} ({:?}): {}", rule.scope, rule.reason));
                     }
                 }
             }

@@ -53,11 +53,7 @@ impl<'a> Application<'a> {
         let pod = member_pod("server", "all", node, &command, "");
         namespace.apply(&pod).expect("applied");
         let server = namespace.wait_for_pod_ready("server", TIMEOUT);
-        Self {
-            server: server.expect("a server"),
-            namespace,
-            node,
-        }
+        Self { server: server.expect("a server"), namespace, node }
     }
 
     fn plugin(&self, command: &str) -> String {
@@ -106,23 +102,14 @@ fn prepare_node(cluster: &Cluster, root: &Path) -> Result<()> {
     let machine = Machine::find(&ProcessTable::read(&cluster.paths.state)?, NODES[0])?;
     let images = |arguments: &[&str]| {
         let mut ctr = machine.enter();
-        ctr.args(["ctr", "--namespace=k8s.io", "images"])
-            .args(arguments);
+        ctr.args(["ctr", "--namespace=k8s.io", "images"]).args(arguments);
         ctr
     };
     let names = run(&mut images(&["list", "--quiet"]))?;
-    let find = |name: &str| {
-        names
-            .lines()
-            .find(|line| line.contains(name))
-            .unwrap_or_default()
-    };
+    let find = |name: &str| names.lines().find(|line| line.contains(name)).unwrap_or_default();
     let needed = ["/pause:", "/gm-sidecar:", "/e2e-tools:"].map(find);
     let archive = std::fs::File::create(root.join("root/images.tar"))?;
-    let exported = images(&["export", "-"])
-        .args(needed)
-        .stdout(archive)
-        .status()?;
+    let exported = images(&["export", "-"]).args(needed).stdout(archive).status()?;
     ensure!(exported.success(), "cannot export {needed:?}");
     let dns = cluster.json(&["-n", "kube-system", "service", "kube-dns"])?;
     run(Command::new(script("node.sh"))
@@ -190,14 +177,7 @@ spec:
         cp -a /var/lib/cni/net.d /run; mount /var/lib/cni/net.d; cp -a /run/net.d /var/lib/cni")
         .expect("mounted");
     let agent = format!("--field-selector=spec.nodeName={}", NODE.0);
-    let delete = [
-        "-n",
-        OPERATOR_NAMESPACE,
-        "delete",
-        "pods",
-        "--wait=false",
-        &agent,
-    ];
+    let delete = ["-n", OPERATOR_NAMESPACE, "delete", "pods", "--wait=false", &agent];
     cluster.kubectl(&delete).expect("deleted");
     Cluster::wait_for(REBOOT_CONDITION, TIMEOUT, || {
         let status = namespace.json(&["groupmember", "protected"])?["status"].to_string();
@@ -205,21 +185,11 @@ spec:
     })
     .expect("a condition");
     let report = Plugin::new(namespace).json(&["report"]).to_string();
-    for output in [
-        application.protect(""),
-        application.plugin("status all"),
-        report,
-    ] {
-        assert!(
-            output.contains("a reboot clears their node's CNI directory"),
-            "{output}"
-        );
+    for output in [application.protect(""), application.plugin("status all"), report] {
+        assert!(output.contains("a reboot clears their node's CNI directory"), "{output}");
     }
     let output = application.protect("--restart");
-    assert!(
-        output.contains("/client: restarted") && !output.contains("reboot"),
-        "{output}"
-    );
+    assert!(output.contains("/client: restarted") && !output.contains("reboot"), "{output}");
     application.reboot(&mut vm, pods());
 }
 
@@ -261,11 +231,9 @@ fn reboot_host(application: &Application<'_>, base: &Path) {
         .expect("a shorter timeout");
     let capture = application.capture([HOST.1.into()]);
     vm.reboot().expect("rebooted");
-    vm.sh(
-        "systemctl is-failed gm-host-wait-online; systemctl is-active network-online.target
-        systemctl is-active sender; if timeout 5 getent hosts backend.test; then exit 1; fi",
-    )
-    .expect("online, but blocked");
+    vm.sh("systemctl is-failed gm-host-wait-online; systemctl is-active network-online.target
+        systemctl is-active sender; if timeout 5 getent hosts backend.test; then exit 1; fi")
+        .expect("online, but blocked");
     run_on(cluster, "control", "nft delete table netdev e2e").expect("deleted");
     assert_eq!(capture.finish().expect("a capture").plaintext, 0);
 

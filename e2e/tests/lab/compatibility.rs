@@ -86,10 +86,7 @@ fn run(line: &str, server: u8) -> (i32, String) {
     let curl = "lab exec core -- curl -sk --cert LAB/admin/admin.pem --key LAB/admin/admin.key";
     let line = line
         .replace("lab ping", "lab ping --wait 10")
-        .replace(
-            "API ",
-            &format!("{curl} https://172.20.{server}.2:9444/v1/"),
-        )
+        .replace("API ", &format!("{curl} https://172.20.{server}.2:9444/v1/"))
         .replace("LAB/", &format!("/run/getvpn-lab/{LAB_NAME}/"));
     let mut args: Vec<&str> = line.split(' ').collect();
     if args[0] == "lab" {
@@ -99,19 +96,12 @@ fn run(line: &str, server: u8) -> (i32, String) {
     let bin_dir = binary_path("").display().to_string();
     let output = Command::new(binary_path(args[0]))
         .args(&args[1..])
-        .env(
-            "PATH",
-            format!("{bin_dir}:{}", std::env::var("PATH").expect("PATH")),
-        )
+        .env("PATH", format!("{bin_dir}:{}", std::env::var("PATH").expect("PATH")))
         .env("KUBECONFIG", "/dev/null")
         .current_dir(Path::new(env!("CARGO_MANIFEST_DIR")).join(".."))
         .output()
         .expect("the program runs");
-    println!(
-        "{line}: {}\n{}",
-        output.status,
-        String::from_utf8_lossy(&output.stderr)
-    );
+    println!("{line}: {}\n{}", output.status, String::from_utf8_lossy(&output.stderr));
     let code = output.status.code().expect("no signal");
     (code, String::from_utf8(output.stdout).expect("text"))
 }
@@ -130,9 +120,7 @@ fn exit_codes_and_json_paths_of_every_release_are_kept() {
         };
         interface.add_command(line, code, &output);
     }
-    interface
-        .check("lab.txt")
-        .unwrap_or_else(|error| panic!("{error:#}"));
+    interface.check("lab.txt").unwrap_or_else(|error| panic!("{error:#}"));
 }
 
 /// Retries a read-only command until the same key server is the primary both before and after it.

@@ -58,17 +58,13 @@ fn router_joins_imported_group_with_generated_commands() {
     );
     let router = router.expect("the GDOI peer starts");
     let wait_for_group_key = || {
-        let spi = rig
-            .active_spi("m-1")
-            .expect("the member status")
-            .expect("a key");
+        let spi = rig.active_spi("m-1").expect("the member status").expect("a key");
         let spi = u32::from_str_radix(spi.trim_start_matches("0x"), 16).expect("an SPI");
         router.wait_for_key(spi).expect("the key");
     };
     wait_for_group_key();
     let watch = rig.start_audit().expect("a capture");
-    rig.rekey_and_wait(&RekeyRequest::default())
-        .expect("a rekey");
+    rig.rekey_and_wait(&RekeyRequest::default()).expect("a rekey");
     wait_for_group_key();
     assert_eq!(rig.ping_all().expect("pings"), (2, 2));
     // The imported ACL exempts SSH from encryption. A refused connection shows that both the SYN
@@ -80,9 +76,6 @@ fn router_joins_imported_group_with_generated_commands() {
     let output = rig.run("m-1", &["sh", "-c", &ssh]).expect("a shell");
     assert!(output.contains("refused"), "{output}");
     let report = watch.finish().expect("a report");
-    assert!(
-        report.has_passed_audit() && report.raw_esp > 0,
-        "{report:?}"
-    );
+    assert!(report.has_passed_audit() && report.raw_esp > 0, "{report:?}");
     assert_eq!(rig.member_rows().expect("rows").len(), 3);
 }

@@ -21,17 +21,12 @@ const ROUTERS_GUIDE: &str = "docs/how-to/routers.md";
 
 /// Returns the example resources from the routers guide.
 pub(crate) fn guide_resources() -> String {
-    let page = Path::new(env!("CARGO_MANIFEST_DIR"))
-        .join("..")
-        .join(ROUTERS_GUIDE);
+    let page = Path::new(env!("CARGO_MANIFEST_DIR")).join("..").join(ROUTERS_GUIDE);
     let text = fs::read_to_string(page).expect("the page");
     let (_, block) = text.split_once("```yaml\n").expect("a block");
     let block = block.split_once("```").expect("a closing code fence").0;
     // Use the shortest activation delay that still leaves time for an election.
-    block.replace(
-        "  traffic:\n",
-        "  traffic:\n    activationDelaySeconds: 2\n",
-    )
+    block.replace("  traffic:\n", "  traffic:\n    activationDelaySeconds: 2\n")
 }
 
 /// Returns the guide's resources with multicast rekeys enabled.
@@ -64,11 +59,7 @@ fn parse_spi(spi: &str) -> u32 {
 
 /// Returns the SPI that `m-1` currently sends with.
 pub(crate) fn current_spi(rig: &Rig) -> u32 {
-    parse_spi(
-        &rig.active_spi("m-1")
-            .expect("the member status")
-            .expect("a key"),
-    )
+    parse_spi(&rig.active_spi("m-1").expect("the member status").expect("a key"))
 }
 
 /// Starts capturing every frame that enters the lab's core network namespace.
@@ -114,11 +105,8 @@ fn can_decrypt(router: &GdoiPeer, spi: u32, packets: &[&[u8]]) -> bool {
     packets.iter().all(|packet| {
         let nonce = Nonce::try_assume_unique_for_key(&[salt, &packet[8..16]].concat());
         let mut sealed = packet[16..].to_vec();
-        let opened = key.open_in_place(
-            nonce.expect("a nonce"),
-            Aad::from(&packet[..8]),
-            &mut sealed,
-        );
+        let opened =
+            key.open_in_place(nonce.expect("a nonce"), Aad::from(&packet[..8]), &mut sealed);
         opened.is_ok()
     })
 }
@@ -136,11 +124,8 @@ fn router_gets_group_keys_and_follows_rekeys() {
     let (primary, _) = rig.primary().expect("a primary");
     let router = RouterHost::attach(&rig, 1).start_router(&rig, &primary);
     router.wait_for_key(current_spi(&rig)).expect("the key");
-    rig.rekey_and_wait(&RekeyRequest::default())
-        .expect("a rekey");
-    router
-        .wait_for_log_line("acknowledged rekey 1")
-        .expect("a rekey");
+    rig.rekey_and_wait(&RekeyRequest::default()).expect("a rekey");
+    router.wait_for_log_line("acknowledged rekey 1").expect("a rekey");
     router.wait_for_key(current_spi(&rig)).expect("the new key");
     assert_eq!(rig.member_rows().expect("rows").len(), 3);
     assert!(!router.log().contains("BAD"));
@@ -155,18 +140,12 @@ fn router_and_gikev2_members_both_follow_multicast_rekeys() {
     let mut spi = current_spi(&rig);
     router.wait_for_key(spi).expect("the key");
     for key_encryption_key in [false, true] {
-        let request = RekeyRequest {
-            key_encryption_key,
-            ..RekeyRequest::default()
-        };
+        let request = RekeyRequest { key_encryption_key, ..RekeyRequest::default() };
         rig.rekey(&request).expect("a rekey");
         spi = wait_for_new_spi(&rig, spi);
         router.wait_for_key(spi).expect("the key");
     }
-    assert_eq!(
-        rig.member_status("m-1").expect("status")["groups"][0]["registrations"],
-        1
-    );
+    assert_eq!(rig.member_status("m-1").expect("status")["groups"][0]["registrations"], 1);
 }
 
 #[test]
@@ -179,36 +158,21 @@ fn router_only_group_distributes_cbc_hmac_keys() {
     let host = RouterHost::attach(&rig, 1);
     let capture = start_capture(&rig);
     let router = host.start_router(&rig, &rig.primary().expect("a primary").0);
-    router
-        .wait_for_log_line("registered")
-        .expect("a registration");
-    let request = RekeyRequest {
-        replace: true,
-        ..RekeyRequest::default()
-    };
+    router.wait_for_log_line("registered").expect("a registration");
+    let request = RekeyRequest { replace: true, ..RekeyRequest::default() };
     rig.rekey(&request).expect("a rekey");
-    router
-        .wait_for_log_line("acknowledged rekey")
-        .expect("a rekey");
+    router.wait_for_log_line("acknowledged rekey").expect("a rekey");
     let keys = rig.primary().expect("a primary").1.traffic_keys;
     assert!(!keys.is_empty());
     for key in keys {
         assert_eq!(router.key(parse_spi(&key.spi)).map(|it| it.len()), Some(32));
     }
     let (frames, _) = capture.finish().expect("a capture");
-    let output = router
-        .run_known_answer_check(&router_frames(&frames, &host))
-        .expect("a derivation");
-    let expected = [
-        "transform 12",
-        "Authentication Algorithm: 2",
-        "TEK_INTEGRITY_KEY",
-        "# all agree",
-    ];
-    assert!(
-        expected.iter().all(|phrase| output.contains(phrase)),
-        "{output}"
-    );
+    let output =
+        router.run_known_answer_check(&router_frames(&frames, &host)).expect("a derivation");
+    let expected =
+        ["transform 12", "Authentication Algorithm: 2", "TEK_INTEGRITY_KEY", "# all agree"];
+    assert!(expected.iter().all(|phrase| output.contains(phrase)), "{output}");
     assert!(!output.contains("SID packet"), "{output}");
 }
 
@@ -229,18 +193,12 @@ fn router_with_protocol_quirks_registers_and_verifies_rekeys() {
     admit_routers_only(&rig, |policy| policy.rekey.retransmit_attempts = 0);
     for server in rig.lab.key_servers() {
         // The probe does not retransmit, so its pre-shared key must be loaded before it starts.
-        let loaded = || {
-            Ok(server
-                .log_tail(200)
-                .contains("new credentials")
-                .then_some(()))
-        };
+        let loaded = || Ok(server.log_tail(200).contains("new credentials").then_some(()));
         Rig::wait_for("the key to be loaded", TIMEOUT, loaded).expect("loaded");
     }
     let server = rig.lab.key_servers().next().expect("a key server");
     let endpoints = [host.address, server.addresses.ipv4].map(|it| it.to_string());
-    rig.run("m-1", &["nft", DROP_REJECTIONS_RULE])
-        .expect("a rule");
+    rig.run("m-1", &["nft", DROP_REJECTIONS_RULE]).expect("a rule");
     let mut arguments = vec!["member", &endpoints[0], &endpoints[1]];
     arguments.extend(QUIRKS.split(' '));
     let mut router =
@@ -251,20 +209,14 @@ fn router_with_protocol_quirks_registers_and_verifies_rekeys() {
     assert_eq!(rig.member_rows().expect("rows")[0].sender_ids.len(), 3);
     let rules = rig.run("m-1", &["nft", "list", "ruleset"]).expect("rules");
     assert!(rules.contains("counter packets 1 "), "{rules}");
-    let request = RekeyRequest {
-        replace: true,
-        ..RekeyRequest::default()
-    };
+    let request = RekeyRequest { replace: true, ..RekeyRequest::default() };
     // The probe does not signal when it starts listening, so rekey until it exits.
     let succeeded = Rig::wait_for("the probe to exit", TIMEOUT, || {
         rig.rekey(&request)?;
         router.exit_success()
     });
     let log = router.log();
-    assert!(
-        succeeded.expect("the probe exits") && !log.contains("BAD"),
-        "{log}"
-    );
+    assert!(succeeded.expect("the probe exits") && !log.contains("BAD"), "{log}");
     assert_eq!(log.matches("signature of rekey").count(), 2, "{log}");
 }
 
@@ -299,10 +251,8 @@ mod alone {
             if let Some(primary) = &killed {
                 rig.kill(primary).expect("killed");
             }
-            let request = RekeyRequest {
-                replace: round % 5 == 4,
-                key_encryption_key: round % 3 == 2,
-            };
+            let request =
+                RekeyRequest { replace: round % 5 == 4, key_encryption_key: round % 3 == 2 };
             rig.rekey_and_wait(&request).expect("a rekey");
             wait_for_key_on_both(current_spi(&rig));
             if let Some(primary) = &killed {
@@ -317,9 +267,7 @@ mod alone {
         assert_eq!(missed, 0);
 
         let (capture, old) = (self::start_capture(&rig), current_spi(&rig));
-        let request = EvictRequest {
-            member: format!("Address:{}", hosts[1].address),
-        };
+        let request = EvictRequest { member: format!("Address:{}", hosts[1].address) };
         let admin = LabAdminClient::new(&rig.lab.name).expect("an administrator");
         Rig::wait_for("the eviction", TIMEOUT, || {
             let evicted = admin.call_primary_key_server(&rig.lab, "wan", async |client| {
@@ -337,12 +285,7 @@ mod alone {
             [0, 1].map(|index| hosts[index].start_router(&rig, &servers[2]));
         restarted.wait_for_key(new).expect("the key");
         let third = rig.lab.node(&servers[2]).expect("a key server");
-        let logged = || {
-            Ok(third
-                .log_tail(200)
-                .contains("cause=\"evicted\"")
-                .then_some(()))
-        };
+        let logged = || Ok(third.log_tail(200).contains("cause=\"evicted\"").then_some(()));
         Rig::wait_for("the rejection", TIMEOUT, logged).expect("refused");
         wait_for_traffic();
         let reports = traffic.map(|traffic| traffic.stop().expect("traffic"));
@@ -374,9 +317,8 @@ mod alone {
             assert_eq!((leaving.key(spi), rejected.key(spi)), (None, None));
         }
         for (router, host) in [&staying, &leaving].into_iter().zip(&hosts) {
-            let output = router
-                .run_known_answer_check(&router_frames(&before, host))
-                .expect("a derivation");
+            let output =
+                router.run_known_answer_check(&router_frames(&before, host)).expect("a derivation");
             assert!(output.contains("# all agree"), "{output}");
             assert!(output.matches("digest of PUSH").count() >= 10, "{output}");
             assert!(output.matches("HASH of PUSH-ACK").count() >= 10, "{output}");

@@ -28,10 +28,8 @@ const TIMEOUT: Duration = Duration::from_secs(30);
 
 /// Features that the member must refuse, with the first step at which adding them has that effect,
 /// and a part of the message.
-const REFUSED: [(&str, usize, &str); 2] = [
-    ("route_without_device", 1, "`dev INTERFACE`"),
-    ("early_source_rule", 0, "routing rule 100"),
-];
+const REFUSED: [(&str, usize, &str); 2] =
+    [("route_without_device", 1, "`dev INTERFACE`"), ("early_source_rule", 0, "routing rule 100")];
 
 /// The result of each flow, in the order of [`GeneratedHost::flows`].
 type Outcomes = Vec<Result<Option<IpAddr>>>;
@@ -54,10 +52,7 @@ fn generate(seed: u64) -> [Vec<&'static str>; 2] {
                 per_mille
             })
         };
-        FEATURES
-            .into_iter()
-            .filter(|feature| choose(*feature))
-            .collect()
+        FEATURES.into_iter().filter(|feature| choose(*feature)).collect()
     })
 }
 
@@ -66,19 +61,14 @@ fn send_all(flows: &[Flow]) -> Outcomes {
         // The first attempt may only discover the path MTU.
         let send = |flow: &Flow| flow.send(FLOW_TIMEOUT).or_else(|_| flow.send(FLOW_TIMEOUT));
         let threads = Vec::from_iter(flows.iter().map(|flow| scope.spawn(move || send(flow))));
-        threads
-            .into_iter()
-            .map(|thread| thread.join().expect("no panic"))
-            .collect()
+        threads.into_iter().map(|thread| thread.join().expect("no panic")).collect()
     })
 }
 
 fn run_without_member(rig: &Rig, seed: u64) -> [Outcomes; 2] {
     let mut host = GeneratedHost::new(rig);
     generate(seed).map(|features| {
-        features
-            .into_iter()
-            .for_each(|feature| host.toggle(feature));
+        features.into_iter().for_each(|feature| host.toggle(feature));
         send_all(&host.flows())
     })
 }
@@ -86,40 +76,26 @@ fn run_without_member(rig: &Rig, seed: u64) -> [Outcomes; 2] {
 /// Returns the number of flows that were compared.
 fn run_with_member(rig: &mut Rig, member: &str, seed: u64, baseline: &[Outcomes]) -> Result<usize> {
     let mut host = GeneratedHost::new(rig);
-    rig.lab
-        .node_mut(member)?
-        .namespace
-        .clone_from(&host.netns.0);
+    rig.lab.node_mut(member)?.namespace.clone_from(&host.netns.0);
     let capture = start_capture(rig);
     let mut compared = 0;
     for (step, (features, expected)) in generate(seed).into_iter().zip(baseline).enumerate() {
-        features
-            .into_iter()
-            .for_each(|feature| host.toggle(feature));
+        features.into_iter().for_each(|feature| host.toggle(feature));
         if step == 0 {
             rig.start(member)?;
         }
         let refusal = REFUSED.iter().find(|(feature, first_step, _)| {
             host.features.contains_key(feature)
-                && generate(seed)[*first_step..=step]
-                    .concat()
-                    .contains(feature)
+                && generate(seed)[*first_step..=step].concat().contains(feature)
         });
         compared += compare(rig, member, &host, expected, refusal.map(|it| it.2))
             .with_context(|| format!("step {step}"))?;
     }
     let (frames, dropped) = capture.finish()?;
     ensure!(dropped == 0, "the capture missed {dropped} packets");
-    let packets = Vec::from_iter(
-        frames
-            .iter()
-            .filter_map(|frame| Packet::parse(frame))
-            .filter(is_protected),
-    );
-    ensure!(
-        compared == 0 || !packets.is_empty(),
-        "the capture has no protected packet"
-    );
+    let packets =
+        Vec::from_iter(frames.iter().filter_map(|frame| Packet::parse(frame)).filter(is_protected));
+    ensure!(compared == 0 || !packets.is_empty(), "the capture has no protected packet");
     for packet in packets {
         // Only the first fragment of an ESP packet has a port.
         let has_esp_port = packet.later_fragment || matches!(packet.ports(), Some((_, 4500)));
@@ -161,10 +137,7 @@ fn compare(
         {
             Rig::wait_for(&format!("{flow:?}"), TIMEOUT, || {
                 let source = flow.send(4 * FLOW_TIMEOUT)?;
-                ensure!(
-                    source == expected,
-                    "the source is {source:?}, not {expected:?}"
-                );
+                ensure!(source == expected, "the source is {source:?}, not {expected:?}");
                 Ok(Some(()))
             })?;
         }
@@ -186,21 +159,14 @@ fn is_protected(packet: &Packet<'_>) -> bool {
 #[test]
 #[ignore = "needs root"]
 fn flows_that_work_without_a_member_work_with_it() {
-    let mut rig = Rig::up_from_yaml(
-        include_str!("generated_hosts/lab.yaml"),
-        "t-generated",
-        Some(5),
-    )
-    .expect("a lab");
+    let mut rig =
+        Rig::up_from_yaml(include_str!("generated_hosts/lab.yaml"), "t-generated", Some(5))
+            .expect("a lab");
     for member in rig.members() {
         node_control::kill(&rig.lab, &member.name, false).expect("stopped");
         let mut cleanup = processes::build_netns_command(&member.namespace, &member.program);
-        processes::run(
-            cleanup
-                .args(["cleanup", "--config"])
-                .arg(&member.configuration),
-        )
-        .expect("cleaned up");
+        processes::run(cleanup.args(["cleanup", "--config"]).arg(&member.configuration))
+            .expect("cleaned up");
     }
     for member in MEMBERS {
         let path = &rig.lab.node(member).expect("a member").configuration;

@@ -54,10 +54,7 @@ fn keying_material(algorithm: Algorithm) -> Vec<u8> {
 
 fn addresses(family: Family) -> (IpAddr, IpAddr) {
     match family {
-        Family::V4 => (
-            Ipv4Addr::new(10, 1, 0, 2).into(),
-            Ipv4Addr::new(10, 1, 1, 2).into(),
-        ),
+        Family::V4 => (Ipv4Addr::new(10, 1, 0, 2).into(), Ipv4Addr::new(10, 1, 1, 2).into()),
         Family::V6 => (
             Ipv6Addr::new(0xfd00, 1, 0, 0, 0, 0, 0, 2).into(),
             Ipv6Addr::new(0xfd00, 1, 1, 0, 0, 0, 0, 2).into(),
@@ -92,10 +89,7 @@ fn install_data_plane(
         group_id: 1234,
         direction: Direction::Both,
         transition_rules: None,
-        rules: vec![Rule {
-            selector,
-            action: Action::Protect { association: 0 },
-        }],
+        rules: vec![Rule { selector, action: Action::Protect { association: 0 } }],
         pseudotime: None,
     };
     let association = SecurityAssociation {
@@ -194,9 +188,7 @@ fn scapy_decrypts_our_esp() {
             &install_data_plane(algorithm, family, encapsulation),
             std::slice::from_ref(&packet),
         );
-        let [outer] = wire.as_slice() else {
-            panic!("one packet")
-        };
+        let [outer] = wire.as_slice() else { panic!("one packet") };
         let opened = run_scapy(
             &serde_json::json!({
                 "do": "open",
@@ -238,12 +230,7 @@ fn decrypts_scapy_esp_and_rejects_forgery_and_replay() {
         };
         let esp = &outer_packet[header..];
         let (source, destination) = addresses(family);
-        let outer = OuterHeader {
-            source,
-            destination,
-            traffic_class: 0,
-            encapsulation,
-        };
+        let outer = OuterHeader { source, destination, traffic_class: 0, encapsulation };
 
         let installed = install_data_plane(algorithm, family, encapsulation);
         let mut inbound = Inbound::new(16);
@@ -261,16 +248,8 @@ fn decrypts_scapy_esp_and_rejects_forgery_and_replay() {
             DropReason::AuthenticationFailed,
             "{variant:?}"
         );
-        assert_eq!(
-            open(esp).map(hex::encode),
-            Ok(hex::encode(&packet)),
-            "{variant:?}"
-        );
-        assert_eq!(
-            open(esp).expect_err("repeated").reason,
-            DropReason::Replayed,
-            "{variant:?}"
-        );
+        assert_eq!(open(esp).map(hex::encode), Ok(hex::encode(&packet)), "{variant:?}");
+        assert_eq!(open(esp).expect_err("repeated").reason, DropReason::Replayed, "{variant:?}");
     }
 }
 
@@ -319,29 +298,16 @@ fn tshark_verifies_icv_and_decrypts_inner_packet() {
                 "data.data",
             ],
         );
-        let [good, bad] = rows.as_slice() else {
-            panic!("two packets: {rows:?}")
-        };
+        let [good, bad] = rows.as_slice() else { panic!("two packets: {rows:?}") };
         let port = match encapsulation {
             Encapsulation::Raw => "5001",
             Encapsulation::Udp => "4500,5001",
         };
-        let expected = [
-            "0xc0ffee01",
-            "1",
-            "0050000000000001",
-            "1",
-            "0",
-            port,
-            &hex::encode(payload),
-        ]
-        .map(str::to_owned);
+        let expected =
+            ["0xc0ffee01", "1", "0050000000000001", "1", "0", port, &hex::encode(payload)]
+                .map(str::to_owned);
         assert_eq!(good.as_slice(), expected, "{variant:?}");
-        assert_eq!(
-            (bad[3].as_str(), bad[4].as_str()),
-            ("0", "1"),
-            "{variant:?}: {bad:?}"
-        );
+        assert_eq!((bad[3].as_str(), bad[4].as_str()), ("0", "1"), "{variant:?}: {bad:?}");
     }
 }
 

@@ -115,11 +115,7 @@ fn register(
     let mut server = Responder::new(config, now, &mut entropy::fill);
 
     let mut packets = Vec::new();
-    let mut record = |Transmit {
-                          local,
-                          remote,
-                          payload,
-                      }: &Transmit| {
+    let mut record = |Transmit { local, remote, payload }: &Transmit| {
         packets.push(ip::datagram(
             (local.ip(), local.port()),
             (remote.ip(), remote.port()),
@@ -168,10 +164,7 @@ fn register(
         }
     }
     let event = member.poll_event();
-    assert!(
-        matches!(event, Some(initiator::Event::Registered(_))),
-        "{event:?}"
-    );
+    assert!(matches!(event, Some(initiator::Event::Registered(_))), "{event:?}");
     let keys = member.export_ike_sa_keys().expect("an established IKE SA");
     RegistrationTranscript { keys, packets }
 }
@@ -194,10 +187,7 @@ fn decryption_table_line(spis: [&[u8]; 2], keys: [&[u8]; 2]) -> String {
 fn registration_keys(keys: &ExportedIkeSaKeys) -> String {
     decryption_table_line(
         [&keys.initiator_spi.0, &keys.responder_spi.0],
-        [
-            keys.initiator_encryption.as_bytes(),
-            keys.responder_encryption.as_bytes(),
-        ],
+        [keys.initiator_encryption.as_bytes(), keys.responder_encryption.as_bytes()],
     )
 }
 
@@ -212,12 +202,7 @@ fn rekey_keys() -> String {
 const DECODE_AS_ISAKMP: [&str; 2] = ["-d", "udp.port==848,isakmp"];
 
 fn dissect(packets: &[Vec<u8>], table: String, fields: &[&str]) -> Vec<Vec<String>> {
-    tshark::dissect(
-        packets,
-        &[("ikev2_decryption_table", table)],
-        &DECODE_AS_ISAKMP,
-        fields,
-    )
+    tshark::dissect(packets, &[("ikev2_decryption_table", table)], &DECODE_AS_ISAKMP, fields)
 }
 
 /// Splits the comma-separated values of a repeated tshark field.
@@ -254,9 +239,7 @@ fn tshark_dissects_both_messages_of_ike_sa_init() {
         "_ws.malformed",
     ];
     let rows = dissect(&transcript.packets, String::new(), &fields);
-    let [request, response, ..] = rows.as_slice() else {
-        panic!("{rows:?}")
-    };
+    let [request, response, ..] = rows.as_slice() else { panic!("{rows:?}") };
     for (message, packet) in [request, response].into_iter().zip(&transcript.packets) {
         let bytes = hex::encode(packet);
         assert_eq!(message[0], "34");
@@ -269,10 +252,7 @@ fn tshark_dissects_both_messages_of_ike_sa_init() {
         assert_contains_all(&message[5], &["1", "2", "4", "13"]);
         assert_eq!(message[6], "31");
         for value in [&message[7], &message[8]] {
-            assert!(
-                value.len() >= 64 && bytes.contains(value.as_str()),
-                "{value} in {bytes}"
-            );
+            assert!(value.len() >= 64 && bytes.contains(value.as_str()), "{value} in {bytes}");
         }
         assert_eq!(message[7].len(), 64, "an X25519 public key");
         // Notify types: NAT detection for source and destination, fragmentation support, and
@@ -284,11 +264,7 @@ fn tshark_dissects_both_messages_of_ike_sa_init() {
     }
     assert_eq!(request[12], "0000000000000000");
     assert_eq!(response[12], hex::encode(transcript.keys.responder_spi.0));
-    assert_eq!(
-        split_values(&response[2]),
-        ["20"],
-        "the response selects one cipher"
-    );
+    assert_eq!(split_values(&response[2]), ["20"], "the response selects one cipher");
 }
 
 /// The tshark fields to extract from encrypted messages. Fields of inner payloads are set only if
@@ -307,9 +283,7 @@ const DECRYPTED_FIELDS: [&str; 9] = [
 
 /// Returns the dissected messages with the given exchange type.
 fn filter_by_exchange<'a>(rows: &'a [Vec<String>], exchange: &str) -> Vec<&'a Vec<String>> {
-    rows.iter()
-        .filter(|message| message[0] == exchange)
-        .collect()
+    rows.iter().filter(|message| message[0] == exchange).collect()
 }
 
 /// Asserts that a GSA_AUTH exchange is well formed: ID and AUTH payloads from both sides, IDg from
@@ -322,11 +296,7 @@ fn assert_valid_gsa_auth(request: &[String], response: &[String]) {
     assert_eq!(response[2], SERVER_FQDN);
     for message in [request, response] {
         assert_eq!(message[3], "2", "AUTH by pre-shared key");
-        assert_eq!(
-            (message[7].as_str(), message[8].as_str()),
-            ("", ""),
-            "{message:?}"
-        );
+        assert_eq!((message[7].as_str(), message[8].as_str()), ("", ""), "{message:?}");
     }
     // The request carries a GROUP_SENDER notification (RFC 9838 §4.7.2).
     assert_contains_all(&request[4], &["16429"]);
@@ -340,11 +310,7 @@ fn tshark_decrypts_gsa_auth_and_verifies_icv() {
     let mut forged = packets.last().expect("GSA_AUTH").clone();
     *forged.last_mut().expect("an ICV") ^= 1;
     packets.push(forged);
-    let rows = dissect(
-        &packets,
-        registration_keys(&transcript.keys),
-        &DECRYPTED_FIELDS,
-    );
+    let rows = dissect(&packets, registration_keys(&transcript.keys), &DECRYPTED_FIELDS);
     let [request, response, forged] = filter_by_exchange(&rows, "39")[..] else {
         panic!("{rows:?}")
     };
@@ -353,9 +319,7 @@ fn tshark_decrypts_gsa_auth_and_verifies_icv() {
 
     let without_keys = dissect(&packets, String::new(), &DECRYPTED_FIELDS);
     assert!(
-        filter_by_exchange(&without_keys, "39")
-            .iter()
-            .all(|message| message[2].is_empty()),
+        filter_by_exchange(&without_keys, "39").iter().all(|message| message[2].is_empty()),
         "{without_keys:?}"
     );
 }
@@ -364,31 +328,15 @@ fn tshark_decrypts_gsa_auth_and_verifies_icv() {
 #[ignore = "needs tshark"]
 fn tshark_reassembles_and_decrypts_fragments_with_ml_kem_keys() {
     let transcript = register(KeyExchangeChoice::X25519MlKem768, 250, &signer());
-    let rows = dissect(
-        &transcript.packets,
-        registration_keys(&transcript.keys),
-        &DECRYPTED_FIELDS,
-    );
-    assert!(
-        !filter_by_exchange(&rows, "43").is_empty(),
-        "IKE_INTERMEDIATE: {rows:?}"
-    );
+    let rows = dissect(&transcript.packets, registration_keys(&transcript.keys), &DECRYPTED_FIELDS);
+    assert!(!filter_by_exchange(&rows, "43").is_empty(), "IKE_INTERMEDIATE: {rows:?}");
     let messages = filter_by_exchange(&rows, "39");
-    let fragments = messages
-        .iter()
-        .filter(|message| split_values(&message[1]).contains(&"53"))
-        .count();
-    assert!(
-        fragments > 1,
-        "expected at least the response to be fragmented: {messages:?}"
-    );
-    let reassembled: Vec<_> = messages
-        .into_iter()
-        .filter(|message| !message[2].is_empty())
-        .collect();
-    let [request, response] = reassembled[..] else {
-        panic!("{rows:?}")
-    };
+    let fragments =
+        messages.iter().filter(|message| split_values(&message[1]).contains(&"53")).count();
+    assert!(fragments > 1, "expected at least the response to be fragmented: {messages:?}");
+    let reassembled: Vec<_> =
+        messages.into_iter().filter(|message| !message[2].is_empty()).collect();
+    let [request, response] = reassembled[..] else { panic!("{rows:?}") };
     assert_valid_gsa_auth(request, response);
 }
 
@@ -405,9 +353,7 @@ fn tshark_decrypts_gsa_rekey_and_verifies_icv() {
     *forged.last_mut().expect("an ICV") ^= 1;
     packets.push(forged);
     let rows = dissect(&packets, rekey_keys(), &DECRYPTED_FIELDS);
-    let [good, forged] = rows.as_slice() else {
-        panic!("{rows:?}")
-    };
+    let [good, forged] = rows.as_slice() else { panic!("{rows:?}") };
     assert_eq!(good[0], "41");
     assert_contains_all(&good[1], &["51", "52", "42", "39"]);
     assert_eq!(good[3], "14", "AUTH by digital signature");

@@ -93,12 +93,7 @@ impl ConnectedPair {
         let member = Initiator::new(config, local, remote, now, &mut entropy::fill);
         let mut config = responder::Config::new(Identification::from_fqdn(SERVER_FQDN));
         config.pre_shared_keys = Some(single_pre_shared_key(MEMBER_FQDN, PRE_SHARED_KEY));
-        Self {
-            now,
-            member,
-            server: Responder::new(config, now, &mut entropy::fill),
-            ike_sa: None,
-        }
+        Self { now, member, server: Responder::new(config, now, &mut entropy::fill), ike_sa: None }
     }
 
     /// Delivers datagrams until both sides are idle. Returns the datagrams that the key server
@@ -110,8 +105,7 @@ impl ConnectedPair {
             while let Some(sent) = self.member.poll_transmit() {
                 idle = false;
                 let (from, to) = (sent.local, sent.remote);
-                self.server
-                    .handle_datagram(now, 0, to, from, &sent.payload, &mut entropy::fill);
+                self.server.handle_datagram(now, 0, to, from, &sent.payload, &mut entropy::fill);
             }
             while let Some(event) = self.server.poll_event() {
                 idle = false;
@@ -125,8 +119,7 @@ impl ConnectedPair {
             while let Some(sent) = self.server.poll_transmit() {
                 idle = false;
                 let (from, to) = (sent.local, sent.remote);
-                self.member
-                    .handle_datagram(now, 0, to, from, &sent.payload, &mut entropy::fill);
+                self.member.handle_datagram(now, 0, to, from, &sent.payload, &mut entropy::fill);
                 server_datagrams.push(sent.payload);
             }
             if idle {
@@ -138,10 +131,7 @@ impl ConnectedPair {
 
 fn grant() -> RegistrationResponse {
     RegistrationResponse {
-        gsa: GroupSecurityAssociation {
-            policies: vec![data_policy(OLD_SPI)],
-            group_wide: None,
-        },
+        gsa: GroupSecurityAssociation { policies: vec![data_policy(OLD_SPI)], group_wide: None },
         keys: RegistrationResponseKeys {
             data: vec![(OLD_SPI, Secret::new(vec![1; 36]))],
             ..RegistrationResponseKeys::default()
@@ -156,10 +146,7 @@ fn inband_rekey_wraps_keys_with_ike_sa_key_and_has_no_auth() {
     let mut pair = ConnectedPair::new();
     pair.run_until_idle();
     let event = pair.member.poll_event();
-    assert!(
-        matches!(event, Some(initiator::Event::Registered(_))),
-        "{event:?}"
-    );
+    assert!(matches!(event, Some(initiator::Event::Registered(_))), "{event:?}");
     let (data, rekey): (Vec<u8>, Vec<u8>) = ((0xc0..0xe4).collect(), (0..68).collect());
     let content = InbandRekey::Keys {
         gsa: GroupSecurityAssociation {
@@ -174,23 +161,15 @@ fn inband_rekey_wraps_keys_with_ike_sa_key_and_has_no_auth() {
         data: vec![(NEW_SPI, Secret::from_slice(&data))],
     };
     let ike_sa = pair.ike_sa.expect("a registration");
-    pair.server
-        .send_inband_rekey(pair.now, ike_sa, &content, &mut entropy::fill)
-        .expect("sent");
+    pair.server.send_inband_rekey(pair.now, ike_sa, &content, &mut entropy::fill).expect("sent");
     let server_datagrams = pair.run_until_idle();
     let [message] = server_datagrams.as_slice() else {
         panic!("{} datagrams", server_datagrams.len());
     };
     let event = pair.member.poll_event();
-    assert!(
-        matches!(event, Some(initiator::Event::Rekeyed(_))),
-        "{event:?}"
-    );
+    assert!(matches!(event, Some(initiator::Event::Rekeyed(_))), "{event:?}");
 
-    let keys = pair
-        .member
-        .export_ike_sa_keys()
-        .expect("an established IKE SA");
+    let keys = pair.member.export_ike_sa_keys().expect("an established IKE SA");
     let script = concat!(env!("CARGO_MANIFEST_DIR"), "/interop/inband.py");
     let job = serde_json::json!({
         "message": hex::encode(message),

@@ -29,11 +29,7 @@ fn extract_signature(message: &[u8]) -> RekeySignature {
     const HEADER_LEN: usize = 28 + 4;
     const AUTH_PAYLOAD_TYPE: u8 = 39;
     const DIGITAL_SIGNATURE: u8 = 14;
-    assert_eq!(
-        (message[16], message[18]),
-        (46, 41),
-        "an SK payload in a GSA_REKEY"
-    );
+    assert_eq!((message[16], message[18]), (46, 41), "an SK payload in a GSA_REKEY");
 
     let material = group::rekey_material();
     let (key, salt) = material[..36].split_at(32);
@@ -62,11 +58,7 @@ fn extract_signature(message: &[u8]) -> RekeySignature {
         offset += usize::from(u16::from_be_bytes([chain[offset + 2], chain[offset + 3]]));
     }
     let end = offset + usize::from(u16::from_be_bytes([chain[offset + 2], chain[offset + 3]]));
-    assert_eq!(
-        (chain[offset], end),
-        (0, chain.len()),
-        "AUTH is the last payload"
-    );
+    assert_eq!((chain[offset], end), (0, chain.len()), "AUTH is the last payload");
     assert_eq!(chain[offset + 4], DIGITAL_SIGNATURE);
     let algorithm_end = offset + 9 + usize::from(chain[offset + 8]);
     let algorithm = chain[offset + 9..algorithm_end].to_vec();
@@ -76,17 +68,10 @@ fn extract_signature(message: &[u8]) -> RekeySignature {
     let mut bytes = message[..HEADER_LEN].to_vec();
     let length = HEADER_LEN + chain.len();
     bytes[24..28].copy_from_slice(&u32::try_from(length).expect("a message").to_be_bytes());
-    bytes[30..32].copy_from_slice(
-        &u16::try_from(4 + chain.len())
-            .expect("a payload")
-            .to_be_bytes(),
-    );
+    bytes[30..32]
+        .copy_from_slice(&u16::try_from(4 + chain.len()).expect("a payload").to_be_bytes());
     bytes.extend_from_slice(&chain);
-    RekeySignature {
-        algorithm,
-        signature,
-        bytes,
-    }
+    RekeySignature { algorithm, signature, bytes }
 }
 
 /// Returns whether OpenSSL accepts `signature` over `bytes`. `public_key` is a DER
@@ -107,11 +92,7 @@ fn openssl_verifies(
     command.args(["pkeyutl", "-verify", "-pubin", "-keyform", "DER", "-rawin"]);
     if algorithm == SignatureAlgorithm::RsaPss3072 {
         command.args(["-digest", "sha256"]);
-        for option in [
-            "rsa_padding_mode:pss",
-            "rsa_pss_saltlen:32",
-            "rsa_mgf1_md:sha256",
-        ] {
+        for option in ["rsa_padding_mode:pss", "rsa_pss_saltlen:32", "rsa_mgf1_md:sha256"] {
             command.args(["-pkeyopt", option]);
         }
     }
@@ -128,10 +109,7 @@ fn openssl_verifies(
         + &String::from_utf8_lossy(&output.stderr);
     // Any other output means that OpenSSL was invoked incorrectly.
     let verified = printed.contains("Signature Verified Successfully");
-    assert!(
-        verified || printed.contains("Signature Verification Failure"),
-        "{printed}"
-    );
+    assert!(verified || printed.contains("Signature Verification Failure"), "{printed}");
     assert_eq!(output.status.success(), verified, "{printed}");
     verified
 }
@@ -152,34 +130,17 @@ fn assert_openssl_verifies_rekey(algorithm: SignatureAlgorithm, name: &str) {
     let key = generate_key(algorithm);
     let signer = PrivateKey::from_pkcs8(&key.private_key).expect("a valid signing key");
     let datagrams = group::build_rekey(&signer, NO_FRAGMENTATION);
-    let [message] = datagrams.as_slice() else {
-        panic!("one datagram")
-    };
+    let [message] = datagrams.as_slice() else { panic!("one datagram") };
     let signed = extract_signature(message);
     let identifier = openssl(&["asn1parse", "-inform", "DER"], &signed.algorithm);
     assert!(identifier.contains(name), "{identifier}");
-    assert!(openssl_verifies(
-        algorithm,
-        &key.public_key,
-        &signed.signature,
-        &signed.bytes
-    ));
+    assert!(openssl_verifies(algorithm, &key.public_key, &signed.signature, &signed.bytes));
 
     let mut changed = signed.bytes.clone();
     *changed.last_mut().expect("not empty") ^= 1;
-    assert!(!openssl_verifies(
-        algorithm,
-        &key.public_key,
-        &signed.signature,
-        &changed
-    ));
+    assert!(!openssl_verifies(algorithm, &key.public_key, &signed.signature, &changed));
     let other = signing_key::generate(algorithm).expect("a key");
-    assert!(!openssl_verifies(
-        algorithm,
-        &other.public_key,
-        &signed.signature,
-        &signed.bytes
-    ));
+    assert!(!openssl_verifies(algorithm, &other.public_key, &signed.signature, &signed.bytes));
 }
 
 #[test]
@@ -200,18 +161,11 @@ fn openssl_decrypts_exported_signing_key_with_matching_public_key() {
     for algorithm in [SignatureAlgorithm::RsaPss3072, SignatureAlgorithm::Ed25519] {
         let key = generate_key(algorithm);
         let exported = signing_key::export(&key.private_key, PASSPHRASE).expect("an export");
-        assert!(
-            exported.starts_with("-----BEGIN ENCRYPTED PRIVATE KEY-----"),
-            "{exported}"
-        );
+        assert!(exported.starts_with("-----BEGIN ENCRYPTED PRIVATE KEY-----"), "{exported}");
         let opened = openssl(&["pkcs8", "-passin", "env:PASSPHRASE"], exported.as_bytes());
         let mut public = Command::new("openssl");
         public.args(["pkey", "-pubout", "-outform", "DER"]);
-        assert_eq!(
-            pipe::run(&mut public, opened.as_bytes()),
-            key.public_key,
-            "{algorithm:?}"
-        );
+        assert_eq!(pipe::run(&mut public, opened.as_bytes()), key.public_key, "{algorithm:?}");
         let checked = openssl(&["pkey", "-check", "-noout"], opened.as_bytes());
         assert!(checked.contains("Key is valid"), "{checked}");
     }

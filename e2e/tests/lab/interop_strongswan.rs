@@ -76,10 +76,7 @@ fn start_charon_with_certificate(
         ("private/charon.pem", issued.key_pem()),
         ("x509ca/ca.pem", ca.pem()),
     ];
-    let files: Vec<_> = files
-        .iter()
-        .map(|(name, text)| (*name, text.as_bytes()))
-        .collect();
+    let files: Vec<_> = files.iter().map(|(name, text)| (*name, text.as_bytes())).collect();
     Charon::start(link.peer_netns(), &configuration, &files).expect("charon starts")
 }
 
@@ -95,10 +92,8 @@ fn signature_scheme_name(kind: KeyType) -> &'static str {
 /// scheme.
 fn assert_both_signed(charon: &Charon, our_id: &str, kind: KeyType) {
     for identity in [format!("'{our_id}'"), format!("'{CHARON_FQDN}' (myself)")] {
-        let line = format!(
-            "authentication of {identity} with {} successful",
-            signature_scheme_name(kind)
-        );
+        let line =
+            format!("authentication of {identity} with {} successful", signature_scheme_name(kind));
         wait_for_log(charon, &line);
     }
 }
@@ -111,11 +106,7 @@ fn sockets(link: &VethLink) -> [UdpSocket; 2] {
 pub(crate) fn wait_for_log(charon: &Charon, text: &str) {
     let deadline = Instant::now() + Duration::from_secs(60);
     while !charon.log().contains(text) {
-        assert!(
-            Instant::now() < deadline,
-            "charon did not log {text:?}:\n{}",
-            charon.log()
-        );
+        assert!(Instant::now() < deadline, "charon did not log {text:?}:\n{}", charon.log());
         std::thread::sleep(Duration::from_millis(20));
     }
 }
@@ -126,10 +117,7 @@ fn initiate_from_charon(
     link: &VethLink,
     charon: &Charon,
     config: responder::Config,
-) -> (
-    Result<String, String>,
-    Result<Identification, responder::RejectReason>,
-) {
+) -> (Result<String, String>, Result<Identification, responder::RejectReason>) {
     let sockets = sockets(link);
     let mut server = Responder::new(config, Instant::now(), &mut entropy::fill);
     std::thread::scope(|scope| {
@@ -139,9 +127,7 @@ fn initiate_from_charon(
                 .map_err(|error| error.to_string())
         });
         let outcome = run_until(&mut server, &sockets, |event| match event {
-            responder::Event::Authenticated {
-                identity, remote, ..
-            } => {
+            responder::Event::Authenticated { identity, remote, .. } => {
                 assert_eq!(remote.ip(), PEER_ADDRESS);
                 ControlFlow::Break(Ok(identity))
             }
@@ -154,15 +140,9 @@ fn initiate_from_charon(
 
 fn assert_charon_authenticates(link: &VethLink, charon: &Charon, config: responder::Config) {
     let (charon_result, server_result) = initiate_from_charon(link, charon, config);
-    assert_eq!(
-        server_result.expect("we admit charon"),
-        Identification::from_fqdn(CHARON_FQDN)
-    );
+    assert_eq!(server_result.expect("we admit charon"), Identification::from_fqdn(CHARON_FQDN));
     let printed = charon_result.expect("swanctl --initiate succeeds");
-    assert!(
-        printed.contains("initiate completed successfully"),
-        "{printed}"
-    );
+    assert!(printed.contains("initiate completed successfully"), "{printed}");
     wait_for_log(
         charon,
         &format!(
@@ -177,10 +157,7 @@ fn charon_authenticates_to_our_key_server_by_pre_shared_key() {
     let link = VethLink::create();
     let charon = start_charon_with_psk(&link, SERVER_FQDN, PRE_SHARED_KEY);
     let mut config = responder::Config::new(Identification::from_fqdn(SERVER_FQDN));
-    config.pre_shared_keys = Some(single_pre_shared_key(
-        CHARON_FQDN,
-        PRE_SHARED_KEY.as_bytes(),
-    ));
+    config.pre_shared_keys = Some(single_pre_shared_key(CHARON_FQDN, PRE_SHARED_KEY.as_bytes()));
     assert_charon_authenticates(&link, &charon, config);
 }
 
@@ -190,10 +167,7 @@ fn key_server_rejects_charon_with_wrong_pre_shared_key() {
     let link = VethLink::create();
     let charon = start_charon_with_psk(&link, SERVER_FQDN, "another key, just as long as ours");
     let mut config = responder::Config::new(Identification::from_fqdn(SERVER_FQDN));
-    config.pre_shared_keys = Some(single_pre_shared_key(
-        CHARON_FQDN,
-        PRE_SHARED_KEY.as_bytes(),
-    ));
+    config.pre_shared_keys = Some(single_pre_shared_key(CHARON_FQDN, PRE_SHARED_KEY.as_bytes()));
     let (charon_result, server_result) = initiate_from_charon(&link, &charon, config);
     server_result.expect_err("the key server rejects charon");
     let error = charon_result.expect_err("charon reports the rejection");
@@ -269,11 +243,7 @@ fn charon_rejects_member_with_wrong_pre_shared_key() {
         Credentials::PreSharedKey(Secret::from_slice(PRE_SHARED_KEY.as_bytes())),
     )
     .expect_err("charon rejects the member");
-    assert!(
-        matches!(error, InitiatorError::RejectedByPeer),
-        "{error:?}\n{}",
-        charon.log()
-    );
+    assert!(matches!(error, InitiatorError::RejectedByPeer), "{error:?}\n{}", charon.log());
 }
 
 #[test]

@@ -54,11 +54,8 @@ impl CharonPeer {
     fn start(certificates: bool, nat_address: Option<IpAddr>) -> Self {
         let link = VethLink::create();
         nat_address.inspect(|side| link.enable_nat(*side));
-        let local_address = if nat_address == Some(PEER_ADDRESS) {
-            PRIVATE_ADDRESS
-        } else {
-            PEER_ADDRESS
-        };
+        let local_address =
+            if nat_address == Some(PEER_ADDRESS) { PRIVATE_ADDRESS } else { PEER_ADDRESS };
         let (local, remote) = if certificates {
             (
                 format!("auth = pubkey\n id = {CHARON_FQDN}\n certs = charon.pem"),
@@ -118,20 +115,12 @@ secrets {{
         wait_for_log(&self.charon, "established between");
         wait_for_log(&self.charon, "N(DPD_ACK)");
         let log = self.charon.log();
-        assert!(
-            log.contains(&format!("...{OUR_ADDRESS}[{our_id}]")),
-            "{log}"
-        );
+        assert!(log.contains(&format!("...{OUR_ADDRESS}[{our_id}]")), "{log}");
         assert!(log.contains("received NAT-T (RFC 3947) vendor ID"), "{log}");
-        for (side, log_line) in [
-            (PEER_ADDRESS, "local host is behind NAT"),
-            (OUR_ADDRESS, "remote host is behind NAT"),
-        ] {
-            assert_eq!(
-                log.contains(log_line),
-                self.nat_address == Some(side),
-                "{log}"
-            );
+        for (side, log_line) in
+            [(PEER_ADDRESS, "local host is behind NAT"), (OUR_ADDRESS, "remote host is behind NAT")]
+        {
+            assert_eq!(log.contains(log_line), self.nat_address == Some(side), "{log}");
         }
     }
 
@@ -146,14 +135,10 @@ secrets {{
         std::thread::scope(|scope| {
             scope.spawn(|| {
                 let initiate = ["--initiate", "--ike", "getvpn", "--timeout", "60"];
-                self.charon
-                    .swanctl(&initiate)
-                    .expect("swanctl --initiate succeeds");
+                self.charon.swanctl(&initiate).expect("swanctl --initiate succeeds");
                 self.assert_established();
                 let terminate = ["--terminate", "--ike", "getvpn", "--timeout", "60"];
-                self.charon
-                    .swanctl(&terminate)
-                    .expect("swanctl --terminate succeeds");
+                self.charon.swanctl(&terminate).expect("swanctl --terminate succeeds");
             });
             run_until(&mut server, &sockets, |event| match event {
                 responder::Event::Closed { identity, .. } => ControlFlow::Break(identity),
@@ -170,11 +155,7 @@ secrets {{
         config.unix_time = unix_time();
         config.key_server_identities = vec![Identification::from_fqdn(CHARON_FQDN)];
         let behind_nat = self.nat_address == Some(OUR_ADDRESS);
-        let local_address = if behind_nat {
-            PRIVATE_ADDRESS
-        } else {
-            OUR_ADDRESS
-        };
+        let local_address = if behind_nat { PRIVATE_ADDRESS } else { OUR_ADDRESS };
         let [local, remote] =
             [local_address, PEER_ADDRESS].map(|address| SocketAddr::new(address, 500));
         let mut member = Initiator::new(config, local, remote, Instant::now(), &mut entropy::fill);

@@ -12,14 +12,7 @@ const LAB_PAGE: &str = include_str!("../../../docs/tutorial/sites.md");
 /// Runs a script in new namespaces, so that its processes and devices disappear when it exits.
 fn run_isolated(script: &str) -> String {
     let mut bash = Command::new("unshare");
-    bash.args([
-        "--net",
-        "--mount",
-        "--pid",
-        "--kill-child",
-        "--mount-proc",
-        "bash",
-    ]);
+    bash.args(["--net", "--mount", "--pid", "--kill-child", "--mount-proc", "bash"]);
     run_script(&mut bash, &format!("mount -t tmpfs none /run\n{script}"))
         .expect("all commands succeed")
 }
@@ -34,12 +27,8 @@ fn lab_tutorial_works_in_order() {
 #[test]
 #[ignore = "needs root and ping"]
 fn site_page_ends_with_an_eviction_that_survives_the_restore_page() {
-    let resources = section(
-        SITE_PAGE,
-        "1. Describe the network",
-        "2. Start the key servers",
-        "yaml",
-    );
+    let resources =
+        section(SITE_PAGE, "1. Describe the network", "2. Start the key servers", "yaml");
     let assert_rome_is_out = "
         kubectl-getvpn site members wan --evicted | grep FQDN:rome
         ssh rome 'systemctl stop gm-sidecar; systemctl start gm-sidecar'
@@ -81,25 +70,14 @@ fn site_page_leads_through_the_life_of_a_site() {
         ("replace", "Replace a key server", ""),
     ]
     .map(|(name, first, next)| {
-        format!(
-            "page_{name}() {{\n{}}}\n",
-            section(SITE_PAGE, first, next, "sh")
-        )
+        format!("page_{name}() {{\n{}}}\n", section(SITE_PAGE, first, next, "sh"))
     });
     let files = [
         (
             "wan.yaml",
-            section(
-                SITE_PAGE,
-                "1. Describe the network",
-                "2. Start the key servers",
-                "yaml",
-            ),
+            section(SITE_PAGE, "1. Describe the network", "2. Start the key servers", "yaml"),
         ),
-        (
-            "keepalived.conf",
-            section(GATEWAY_PAGE, "Two gateways at one site", "", "text"),
-        ),
+        ("keepalived.conf", section(GATEWAY_PAGE, "Two gateways at one site", "", "text")),
     ]
     .map(|(name, text)| format!("cat >{name} <<'END'\n{text}END\n"));
     run_isolated(
@@ -116,16 +94,10 @@ fn site_page_leads_through_the_life_of_a_site() {
 #[test]
 #[ignore = "needs root and openssl"]
 fn site_keeps_edits_and_issues_only_what_openssl_accepts() {
-    let resources = section(
-        SITE_PAGE,
-        "1. Describe the network",
-        "2. Start the key servers",
-        "yaml",
-    );
-    let script = format!(
-        "cat >wan.yaml <<'END'\n{resources}END\n{}",
-        include_str!("manual/site_files.sh")
-    );
+    let resources =
+        section(SITE_PAGE, "1. Describe the network", "2. Start the key servers", "yaml");
+    let script =
+        format!("cat >wan.yaml <<'END'\n{resources}END\n{}", include_str!("manual/site_files.sh"));
     run_isolated(&script);
 }
 

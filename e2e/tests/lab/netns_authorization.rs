@@ -44,19 +44,14 @@ struct Actor {
 impl Actor {
     /// Creates an actor that uses the same certificate for TLS and for registration as `name`.
     fn new(pair: CertificateFiles, name: &str) -> Self {
-        Self {
-            tls: Some(pair.clone()),
-            member: (pair, name.to_owned()),
-        }
+        Self { tls: Some(pair.clone()), member: (pair, name.to_owned()) }
     }
 }
 
 /// Parses the permission matrix. Each row has an actor's name and a list of
 /// `(operation, is_allowed)` pairs.
 fn permission_matrix() -> Vec<(String, Vec<(String, bool)>)> {
-    let page = Path::new(env!("CARGO_MANIFEST_DIR"))
-        .join("..")
-        .join(THREAT_MODEL_PAGE);
+    let page = Path::new(env!("CARGO_MANIFEST_DIR")).join("..").join(THREAT_MODEL_PAGE);
     let text = std::fs::read_to_string(page).expect("the page");
     let (_, section) = text.split_once(MATRIX_HEADING).expect("the section");
     let cells = |line: &str| -> Vec<String> {
@@ -109,9 +104,7 @@ impl Fixture {
         let mut parameters = CertificateParams::new(vec![name.to_owned()]).expect("a name");
         parameters.not_before = date_time_ymd(2024, 1, 1);
         parameters.not_after = date_time_ymd(2024, 2, 1);
-        let certificate = parameters
-            .signed_by(&leaf_key, &issuer)
-            .expect("a certificate");
+        let certificate = parameters.signed_by(&leaf_key, &issuer).expect("a certificate");
         let pair = self.temp_certificate_paths(&format!("ended-{kind}"));
         std::fs::write(&pair.0, certificate.pem()).expect("written");
         std::fs::write(&pair.1, leaf_key.serialize_pem()).expect("written");
@@ -129,8 +122,7 @@ impl Fixture {
         let subject = Subject::in_lab("m-2", &[name]);
         let pair = self.temp_certificate_paths("stranger");
         let ca = Ca::for_lab("somebody else").expect("a CA");
-        ca.issue_to_files(&subject, &pair.0, &pair.1)
-            .expect("a certificate");
+        ca.issue_to_files(&subject, &pair.0, &pair.1).expect("a certificate");
         Actor::new(pair, name)
     }
 
@@ -138,35 +130,26 @@ impl Fixture {
         let lab = &self.rig.lab.name;
         let from_tls_files = |files: TlsFiles| CertificateFiles(files.certificate, files.key);
         match actor_name {
-            "nobody: no certificate" => Actor {
-                tls: None,
-                ..self.untrusted_actor()
-            },
+            "nobody: no certificate" => Actor { tls: None, ..self.untrusted_actor() },
             "a member" => Actor::new(self.node_certificate("m-3", "ike"), "m-3.member.getvpn"),
             "an evicted member" => {
                 Actor::new(self.node_certificate("m-1", "ike"), "m-1.member.getvpn")
             }
-            "a member whose certificate has expired" => Actor::new(
-                self.issue_expired("ike", "m-4.member.getvpn"),
-                "m-4.member.getvpn",
-            ),
-            "a reader" => Actor::new(
-                from_tls_files(read_only_tls_paths(lab)),
-                "CN=reader,O=getvpn lab",
-            ),
-            "an administrator" => Actor::new(
-                from_tls_files(admin_tls_paths(lab)),
-                "CN=administrator,O=getvpn lab",
-            ),
+            "a member whose certificate has expired" => {
+                Actor::new(self.issue_expired("ike", "m-4.member.getvpn"), "m-4.member.getvpn")
+            }
+            "a reader" => {
+                Actor::new(from_tls_files(read_only_tls_paths(lab)), "CN=reader,O=getvpn lab")
+            }
+            "an administrator" => {
+                Actor::new(from_tls_files(admin_tls_paths(lab)), "CN=administrator,O=getvpn lab")
+            }
             "an administrator whose certificate has expired" => {
                 Actor::new(self.issue_expired("tls", "administrator"), "administrator")
             }
             "a key server" => Actor {
                 tls: Some(self.node_certificate("ks-0", "tls")),
-                member: (
-                    self.node_certificate("ks-0", "ike"),
-                    "ks-0.keyserver.getvpn".to_owned(),
-                ),
+                member: (self.node_certificate("ks-0", "ike"), "ks-0.keyserver.getvpn".to_owned()),
             },
             "a client of an untrusted CA" => self.untrusted_actor(),
             other => panic!(
@@ -182,15 +165,11 @@ impl Fixture {
                 client.members(group).await.map(drop)
             }),
             "change keys" => self.can_call_admin_api(actor, async |client, group| {
-                client
-                    .rekey(group, &RekeyRequest::default())
-                    .await
-                    .map(drop)
+                client.rekey(group, &RekeyRequest::default()).await.map(drop)
             }),
             "get the signing key" => self.can_call_admin_api(actor, async |client, group| {
-                let request = SigningKeyExportRequest {
-                    passphrase: "correct horse battery".to_owned(),
-                };
+                let request =
+                    SigningKeyExportRequest { passphrase: "correct horse battery".to_owned() };
                 client.export_signing_key(group, &request).await.map(drop)
             }),
             "be a key server" => self.can_connect_as_peer(actor),
@@ -211,23 +190,15 @@ impl Fixture {
         std::fs::copy(key, directory.join("ike.key"))?;
         let text = std::fs::read_to_string(&node.configuration)?;
         let mut configuration: serde_json::Value = serde_saphyr::from_str(&text)?;
-        let kind = if name.contains('=') {
-            "DistinguishedName"
-        } else {
-            "FQDN"
-        };
+        let kind = if name.contains('=') { "DistinguishedName" } else { "FQDN" };
         configuration["identity"] = serde_json::json!({ "type": kind, "value": name });
         std::fs::write(&node.configuration, configuration.to_string())?;
-        self.rig.start_until(
-            "m-2",
-            &format!("a registration result for {name}"),
-            |status| {
-                let group = &status["groups"][0];
-                let rejections = ["AuthenticationFailed", "NotAuthorized"];
-                let rejected = rejections.iter().any(|reason| group["reason"] == *reason);
-                group["registered"] == true || rejected
-            },
-        )?;
+        self.rig.start_until("m-2", &format!("a registration result for {name}"), |status| {
+            let group = &status["groups"][0];
+            let rejections = ["AuthenticationFailed", "NotAuthorized"];
+            let rejected = rejections.iter().any(|reason| group["reason"] == *reason);
+            group["registered"] == true || rejected
+        })?;
         Ok(self.rig.member_status("m-2")?["groups"][0]["registered"] == true)
     }
 
@@ -263,9 +234,8 @@ impl Fixture {
     ) -> Result<bool> {
         let (group, tls) = (self.rig.group(), self.tls_config(actor)?);
         let key_servers = self.rig.lab.key_servers();
-        let addresses: Vec<String> = key_servers
-            .filter_map(|node| Some(node.admin?.to_string()))
-            .collect();
+        let addresses: Vec<String> =
+            key_servers.filter_map(|node| Some(node.admin?.to_string())).collect();
         Rig::wait_for("a response from the admin API", TIMEOUT, || {
             let client = Client::new(addresses.clone(), tls.clone());
             let response = self.run_in_core(async || request(&client, &group).await)?;

@@ -32,10 +32,7 @@ fn address(rig: &Rig, name: &str) -> IpAddr {
 fn packet_kinds(rig: &Rig, packets: &[CapturedPacket], from: &str, to: &str) -> (bool, bool) {
     let (from, to) = (address(rig, from), address(rig, to));
     let between = || packets.iter().filter(|packet| packet.is_between(from, to));
-    (
-        between().any(|packet| packet.esp),
-        between().any(|packet| packet.protocol == ICMP),
-    )
+    (between().any(|packet| packet.esp), between().any(|packet| packet.protocol == ICMP))
 }
 
 const ESP_ONLY: (bool, bool) = (true, false);
@@ -54,10 +51,7 @@ fn sends_encrypted(rig: &Rig, name: &str) -> bool {
 fn receive_only_group_sends_plaintext_and_accepts_esp() {
     let text = with_members(
         &receive_only_resources(),
-        &[
-            ("first", 2, ""),
-            ("early", 1, "  direction: InboundOptional\n"),
-        ],
+        &[("first", 2, ""), ("early", 1, "  direction: InboundOptional\n")],
     );
     let rig = Rig::up_from_yaml(&text, "receiveonly", None).expect("lab");
     let names: Vec<String> = rig.members().into_iter().map(|node| node.name).collect();
@@ -68,16 +62,11 @@ fn receive_only_group_sends_plaintext_and_accepts_esp() {
         let status = rig.member_status(name).expect("status");
         let keys = status["groups"][0]["trafficKeys"].as_array().cloned();
         let keys = keys.unwrap_or_default();
-        let received = keys
-            .iter()
-            .filter_map(|key| key["receivedPackets"].as_u64());
+        let received = keys.iter().filter_map(|key| key["receivedPackets"].as_u64());
         received.sum()
     };
     for passive in [first, second] {
-        assert!(
-            !sends_encrypted(&rig, passive),
-            "the member must inherit ReceiveOnly"
-        );
+        assert!(!sends_encrypted(&rig, passive), "the member must inherit ReceiveOnly");
         assert_eq!(decrypted_count(passive), 0, "no ESP packet was sent yet");
     }
     let recording = e2e::wire::Recording::start(&rig.lab).expect("capture");
@@ -138,22 +127,10 @@ fn inbound_only_and_inbound_optional_members_interoperate() {
     let recording = e2e::wire::Recording::start(&rig.lab).expect("capture");
     assert_eq!(rig.ping_all().expect("ping"), (6, 6));
     let packets = recording.finish().expect("capture");
-    assert_eq!(
-        packet_kinds(&rig, &packets, optional, inbound_only),
-        ESP_ONLY
-    );
-    assert_eq!(
-        packet_kinds(&rig, &packets, inbound_only, optional),
-        PLAINTEXT_ONLY
-    );
-    assert_eq!(
-        packet_kinds(&rig, &packets, inbound_only, other_inbound_only),
-        PLAINTEXT_ONLY
-    );
-    assert_eq!(
-        packet_kinds(&rig, &packets, other_inbound_only, inbound_only),
-        PLAINTEXT_ONLY
-    );
+    assert_eq!(packet_kinds(&rig, &packets, optional, inbound_only), ESP_ONLY);
+    assert_eq!(packet_kinds(&rig, &packets, inbound_only, optional), PLAINTEXT_ONLY);
+    assert_eq!(packet_kinds(&rig, &packets, inbound_only, other_inbound_only), PLAINTEXT_ONLY);
+    assert_eq!(packet_kinds(&rig, &packets, other_inbound_only, inbound_only), PLAINTEXT_ONLY);
 }
 
 /// Returns the total number of packets that a member has sent with its traffic keys.
@@ -194,10 +171,8 @@ mod alone {
             "bypassed pings must not be encrypted"
         );
         let traffic = rig.start_traffic("m-1", "m-2", 200).expect("traffic");
-        Rig::wait_for("traffic", TIMEOUT, || {
-            Ok((traffic.received() > 50).then_some(()))
-        })
-        .expect("traffic");
+        Rig::wait_for("traffic", TIMEOUT, || Ok((traffic.received() > 50).then_some(())))
+            .expect("traffic");
         assert_eq!(traffic.stop().expect("traffic").lost(), 0);
         assert!(encrypted_packet_count(&rig, "m-1") >= before + 50);
         let packets = recording.finish().expect("capture");
@@ -212,9 +187,8 @@ mod alone {
             [(ICMP, false), (17, true)],
             "pings unencrypted, everything else encrypted"
         );
-        let counter = rig
-            .run("m-1", &["nft", "list", "counter", "ip", "observer", "seen"])
-            .expect("counter");
+        let counter =
+            rig.run("m-1", &["nft", "list", "counter", "ip", "observer", "seen"]).expect("counter");
         assert!(
             counter.contains("packets ") && !counter.contains("packets 0 "),
             "bypassed packets must reach later netfilter hooks: {counter}"

@@ -70,8 +70,7 @@ fn reload_rules(rig: &mut Rig) {
 /// its own rules.
 fn restart_firewall(rig: &mut Rig) {
     run_on_member(rig, "nft flush ruleset");
-    rig.run("m-1", &["nft", HOST_FIREWALL_RULES])
-        .expect("rules");
+    rig.run("m-1", &["nft", HOST_FIREWALL_RULES]).expect("rules");
 }
 
 /// Removes the routing rules and routes that systemd-networkd deletes by default when it starts.
@@ -87,18 +86,14 @@ fn apply_netplan(rig: &mut Rig) {
 
 fn renew_address(rig: &mut Rig) {
     let address = rig.lab.node("m-1").expect("node").addresses.ipv4;
-    let routes = rig
-        .run("m-1", &["ip", "route", "show", "default"])
-        .expect("routes");
+    let routes = rig.run("m-1", &["ip", "route", "show", "default"]).expect("routes");
     run_on_member(rig, &format!("ip address delete {address}/24 dev eth0"));
     run_on_member(rig, &format!("ip address add {address}/24 dev eth0"));
     run_on_member(rig, &format!("ip route replace {}", routes.trim()));
 }
 
 fn flap_uplink(rig: &mut Rig) {
-    let routes = rig
-        .run("m-1", &["ip", "route", "show", "default"])
-        .expect("routes");
+    let routes = rig.run("m-1", &["ip", "route", "show", "default"]).expect("routes");
     run_on_member(rig, "ip link set eth0 down");
     run_on_member(rig, "ip link set eth0 up");
     run_on_member(rig, &format!("ip route replace {}", routes.trim()));
@@ -117,29 +112,17 @@ fn restart_member(rig: &mut Rig) {
 fn fail_to_start(rig: &mut Rig) {
     node_control::kill(&rig.lab, "m-1", false).expect("the member exits");
     let node = rig.lab.node("m-1").expect("node").clone();
-    let (binary, valid_config) = (
-        node.program.display().to_string(),
-        node.configuration.display().to_string(),
-    );
+    let (binary, valid_config) =
+        (node.program.display().to_string(), node.configuration.display().to_string());
     let text = std::fs::read_to_string(&valid_config).expect("configuration");
     let invalid_config = format!("{valid_config}.wrong");
     std::fs::write(&invalid_config, text.replace("- eth0", "- eth9")).expect("a file");
-    let drop_net_admin = [
-        "setpriv",
-        "--bounding-set",
-        "-net_admin",
-        "--inh-caps",
-        "-net_admin",
-    ];
-    let attempts: [(&[&str], &str); 3] = [
-        (&[], &invalid_config),
-        (&[], "/nowhere.yaml"),
-        (&drop_net_admin, &valid_config),
-    ];
+    let drop_net_admin = ["setpriv", "--bounding-set", "-net_admin", "--inh-caps", "-net_admin"];
+    let attempts: [(&[&str], &str); 3] =
+        [(&[], &invalid_config), (&[], "/nowhere.yaml"), (&drop_net_admin, &valid_config)];
     for (wrapper, file) in attempts {
         let command = [wrapper, &[&binary, "run", "--config", file]].concat();
-        rig.run("m-1", &command)
-            .expect_err("the member must fail to start");
+        rig.run("m-1", &command).expect_err("the member must fail to start");
         restart_firewall(rig);
     }
     std::fs::remove_file(&invalid_config).expect("the temporary configuration is removed");
@@ -175,11 +158,7 @@ fn no_plaintext_leaks_while_host_firewall_and_network_change() {
         ("member failed to start", fail_to_start),
     ];
     assert_no_leak_during(&mut rig, &disruptions);
-    assert_eq!(
-        rig.ping_all().expect("ping"),
-        (2, 2),
-        "connectivity must recover"
-    );
+    assert_eq!(rig.ping_all().expect("ping"), (2, 2), "connectivity must recover");
 
     // Repeat the restarts while the member has no keys.
     rig.kill_key_servers().expect("kill");

@@ -39,11 +39,7 @@ fn invalid_file_is_rejected_with_line_field_and_remedy() {
     assert_exit(
         &lab_up(&cipher),
         2,
-        &[
-            "spec.transform.encryption",
-            "may not be a CBC cipher",
-            "AES256GCM",
-        ],
+        &["spec.transform.encryption", "may not be a CBC cipher", "AES256GCM"],
     );
     let field = good.replace("groupID: 1234", "groupId: 1234");
     assert_exit(&lab_up(&field), 2, &["spec.groupId", "groupID"]);
@@ -84,28 +80,17 @@ fn key_server_rejects_busy_port_locked_volume_and_unreadable_store() {
     assert_exit(&start(), 13, &["data"]);
     std::fs::write(&node.configuration, configuration).expect("write");
     rig.kill("ks-2").expect("kill");
-    let database = node
-        .configuration
-        .parent()
-        .expect("directory")
-        .join("data/keyserver.redb");
+    let database = node.configuration.parent().expect("directory").join("data/keyserver.redb");
     let original = std::fs::read(&database).expect("database");
     // A file that is not a key server database is rejected and left unchanged.
     std::fs::write(&database, b"this is no database of a key server").expect("write");
     let (code, text) = start();
     assert!(matches!(code, 10 | 12), "{code}: {text}");
     assert!(text.contains("keyserver.redb"), "{text}");
-    assert_eq!(
-        std::fs::read(&database).expect("database"),
-        b"this is no database of a key server"
-    );
+    assert_eq!(std::fs::read(&database).expect("database"), b"this is no database of a key server");
     // A wrong sealing key is rejected.
     std::fs::write(&database, &original).expect("write");
-    let sealing = node
-        .configuration
-        .parent()
-        .expect("directory")
-        .join("sealing.key");
+    let sealing = node.configuration.parent().expect("directory").join("sealing.key");
     let correct_key = std::fs::read(&sealing).expect("key");
     std::fs::write(&sealing, "5a".repeat(32)).expect("write");
     let (code, text) = start();
@@ -145,12 +130,7 @@ fn restart_until_logged(rig: &mut Rig, name: &str, phrase: &str) -> String {
             std::fs::read_to_string(node.log.with_extension("retry")).unwrap_or_default()
         )
     });
-    println!(
-        "{}",
-        text.lines()
-            .rfind(|line| line.contains(phrase))
-            .unwrap_or_default()
-    );
+    println!("{}", text.lines().rfind(|line| line.contains(phrase)).unwrap_or_default());
     text
 }
 
@@ -185,12 +165,8 @@ fn replace_certificate(directory: &Path, ca: &Ca, last_day: Option<(i32, u8, u8)
     let mut params =
         rcgen::CertificateParams::new(["m-1.member.getvpn".to_owned()]).expect("a name");
     params.distinguished_name = rcgen::DistinguishedName::new();
-    params
-        .distinguished_name
-        .push(rcgen::DnType::OrganizationName, LAB_ORGANIZATION);
-    params
-        .distinguished_name
-        .push(rcgen::DnType::CommonName, "m-1");
+    params.distinguished_name.push(rcgen::DnType::OrganizationName, LAB_ORGANIZATION);
+    params.distinguished_name.push(rcgen::DnType::CommonName, "m-1");
     if let Some((year, month, day)) = last_day {
         params.not_after = rcgen::date_time_ymd(year, month, day);
     }
@@ -234,15 +210,10 @@ fn rejects_certificate_from_untrusted_ca() {
 fn rejects_expired_certificate_and_logs_expiry_date() {
     let mut rig = Rig::up(&example_path("certificates.yaml"), "expired", Some(2)).expect("lab");
     let ca = Ca::for_lab("trusted as well").expect("authority");
-    let key_servers: Vec<_> = ["ks-0", "ks-1", "ks-2"]
-        .map(|name| rig.lab.node(name).expect("node").clone())
-        .into();
+    let key_servers: Vec<_> =
+        ["ks-0", "ks-1", "ks-2"].map(|name| rig.lab.node(name).expect("node").clone()).into();
     for node in &key_servers {
-        let trust = node
-            .configuration
-            .parent()
-            .expect("directory")
-            .join("ike-ca.pem");
+        let trust = node.configuration.parent().expect("directory").join("ike-ca.pem");
         let trusted_pem = std::fs::read_to_string(&trust).expect("trust anchors");
         std::fs::write(&trust, trusted_pem + &ca.certificate.to_pem()).expect("write");
         rig.kill(&node.name).expect("kill");
@@ -253,21 +224,17 @@ fn rejects_expired_certificate_and_logs_expiry_date() {
     let original = replace_certificate(&directory, &ca, Some((2024, 5, 6)));
     restart_until_logged(&mut rig, "m-1", "refused our identity or credentials");
     // The key server may respond before it writes the log line, so poll.
-    let log_line = Rig::wait_for(
-        "a key server to log the expired certificate",
-        TIMEOUT,
-        || {
-            for node in &key_servers {
-                let log = std::fs::read_to_string(&node.log)?;
-                let mut lines = log.lines().filter(|line| line.contains("2024-05-06"));
-                let line = lines.find(|line| line.contains("CN=m-1") && line.contains("expired"));
-                if let Some(line) = line {
-                    return Ok(Some(line.to_owned()));
-                }
+    let log_line = Rig::wait_for("a key server to log the expired certificate", TIMEOUT, || {
+        for node in &key_servers {
+            let log = std::fs::read_to_string(&node.log)?;
+            let mut lines = log.lines().filter(|line| line.contains("2024-05-06"));
+            let line = lines.find(|line| line.contains("CN=m-1") && line.contains("expired"));
+            if let Some(line) = line {
+                return Ok(Some(line.to_owned()));
             }
-            Ok(None)
-        },
-    );
+        }
+        Ok(None)
+    });
     println!("{}", log_line.expect("a line in a log"));
     restore_certificate(&mut rig, &directory, original);
     // An unexpired certificate from the same CA is accepted.

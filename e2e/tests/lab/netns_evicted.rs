@@ -31,14 +31,9 @@ fn an_evicted_member_is_not_ready_while_it_still_has_keys() {
     let reason = status["notReady"].as_str().unwrap_or_default();
     assert!(reason.contains("excluded from group"), "{status}");
     let keys = group["trafficKeys"].as_array().map_or(0, Vec::len);
-    assert!(
-        keys > 0,
-        "existing keys must be kept for receiving until they expire: {status}"
-    );
+    assert!(keys > 0, "existing keys must be kept for receiving until they expire: {status}");
 
-    let socket = node
-        .control_socket
-        .expect("the member has a control socket");
+    let socket = node.control_socket.expect("the member has a control socket");
     let socket = socket.display().to_string();
     let probe_result = rig.run("m-1", &[&binary, "probe", "ready", "--socket", &socket]);
     let error = probe_result.expect_err("the probe fails").to_string();
@@ -68,20 +63,14 @@ fn key_server_on_wildcard_address_evicts_and_cli_reports_confirmations() {
     .expect("registered");
 
     let (code, text) = command(&["evict", "m-3"]);
-    assert!(
-        code == 0 && text.contains("2 of 2 members confirmed"),
-        "{text}"
-    );
+    assert!(code == 0 && text.contains("2 of 2 members confirmed"), "{text}");
     assert_cut_off(&rig, "m-3");
 
     // A firewall on the key server's host makes every send fail.
     let rules = "table inet host { chain out { type filter hook output priority 0; meta l4proto udp drop; }; }";
     rig.run("ks-0", &["nft", rules]).expect("rules");
     let (code, text) = command(&["rekey"]);
-    assert!(
-        code == 3 && text.contains("0 of 2 members confirmed"),
-        "{text}"
-    );
+    assert!(code == 3 && text.contains("0 of 2 members confirmed"), "{text}");
     let log = rig.lab.node("ks-0").expect("node").log_tail(200);
     assert!(log.contains("send_failed"), "{log}");
 }

@@ -27,9 +27,7 @@ fn parse_registration_window(log: &str) -> (f64, f64, usize) {
     let parse_seconds = |line: &str| -> Option<f64> {
         let (time, _) = line.trim().split_once('Z')?;
         let mut parts = time.split_once('T')?.1.split(':');
-        parts.try_fold(0.0, |sum, part| {
-            Some(sum * 60.0 + part.parse::<f64>().ok()?)
-        })
+        parts.try_fold(0.0, |sum, part| Some(sum * 60.0 + part.parse::<f64>().ok()?))
     };
     let lines: Vec<&str> = log.lines().collect();
     let registered = |line: &&str| line.contains("code=\"registered\"");
@@ -54,12 +52,8 @@ mod alone {
         // The rate is high enough to produce GSO batches, which a multicast router must not drop. It is
         // low enough that a stalled machine does not overflow the kernel's queues, since each packet is
         // forwarded separately.
-        let stream = rig
-            .start_multicast("m-1", "m-2", group, 1_000)
-            .expect("traffic");
-        let other = rig
-            .start_multicast("m-1", "m-3", group, 1)
-            .expect("a second listener");
+        let stream = rig.start_multicast("m-1", "m-2", group, 1_000).expect("traffic");
+        let other = rig.start_multicast("m-1", "m-3", group, 1).expect("a second listener");
         Rig::wait_for("multicast to arrive", TIMEOUT, || {
             Ok((stream.received() > 100).then_some(()))
         })
@@ -85,10 +79,7 @@ mod alone {
         other.stop().expect("traffic");
         let audit = watch.finish().expect("capture");
         println!("{report:?} {audit:?}");
-        assert!(
-            report.lost() <= missed,
-            "{missed} missed before joining, {report:?}"
-        );
+        assert!(report.lost() <= missed, "{missed} missed before joining, {report:?}");
         assert!(audit.has_passed_audit(), "{audit:?}");
     }
 
@@ -113,10 +104,8 @@ mod alone {
         .expect("voice");
         assert_eq!(call.stop().expect("traffic").lost(), 0);
         let blocked = rig.start_traffic("m-1", "m-4", 500).expect("traffic");
-        Rig::wait_for("packets to be sent", TIMEOUT, || {
-            Ok((blocked.sent() > 500).then_some(()))
-        })
-        .expect("traffic");
+        Rig::wait_for("packets to be sent", TIMEOUT, || Ok((blocked.sent() > 500).then_some(())))
+            .expect("traffic");
         assert_eq!(blocked.stop().expect("traffic").received, 0);
         let audit = watch.finish().expect("capture");
         assert!(audit.has_passed_audit(), "{audit:?}");

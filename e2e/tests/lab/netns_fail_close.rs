@@ -58,9 +58,8 @@ fn send_mixed_packets(rig: &Rig, from: &str, to: IpAddr, rounds: usize) {
 /// traffic.
 fn count_packets_from(packets: &[CapturedPacket], source: IpAddr) -> BTreeMap<(u8, u16), usize> {
     let mut counts = BTreeMap::new();
-    for packet in packets
-        .iter()
-        .filter(|packet| packet.source == source && packet.exchange.is_none())
+    for packet in
+        packets.iter().filter(|packet| packet.source == source && packet.exchange.is_none())
     {
         let port = packet.ports.map_or(0, |(_, to)| to);
         *counts.entry((packet.protocol, port)).or_default() += 1;
@@ -77,10 +76,7 @@ fn fail_close_rules_present(rig: &Rig, member: &str) -> (bool, bool) {
         let mut lines = rules.lines().map(str::trim_end);
         lines.any(|line| line.contains(pattern) && line.ends_with(verdict))
     };
-    (
-        has_rule("dport 9", "return"),
-        has_rule("closed_outbound", "drop"),
-    )
+    (has_rule("dport 9", "return"), has_rule("closed_outbound", "drop"))
 }
 
 // GET VPN rows 36, 158, 161, 163, 164, 167, 172
@@ -88,17 +84,10 @@ fn fail_close_rules_present(rig: &Rig, member: &str) -> (bool, bool) {
 #[ignore = "needs root"]
 fn fail_closed_members_send_only_allowed_flows_and_fail_open_members_leak() {
     let closed = "  failClosed:\n    presets: []\n    allowClear:\n    - { name: discard, protocol: UDP, destinationPorts: [\"9\"] }\n    - { name: ssh, protocol: TCP, destinationPorts: [\"22\"] }\n";
-    let members = [
-        ("closed", 2, closed),
-        ("open", 3, "  failureMode: FailOpen\n"),
-    ];
+    let members = [("closed", 2, closed), ("open", 3, "  failureMode: FailOpen\n")];
     let text = with_members(&encrypt_everything(), &members);
     let mut rig = Rig::up_from_yaml(&text, "closed", None).expect("lab");
-    assert_eq!(
-        fail_close_rules_present(&rig, "m-1"),
-        (false, false),
-        "registered"
-    );
+    assert_eq!(fail_close_rules_present(&rig, "m-1"), (false, false), "registered");
     start_without_key_servers(&mut rig);
     assert_eq!(fail_close_rules_present(&rig, "m-1"), (true, true));
     let nodes = rig.members();
@@ -158,11 +147,7 @@ fn member_with_empty_allow_list_drops_everything_but_still_registers() {
     let mut rig = Rig::up_from_yaml(&text, "emptylist", None)
         .expect("members register despite the empty allowClear list");
     assert_eq!(rig.ping_all().expect("ping"), (2, 2));
-    let key_servers: Vec<String> = rig
-        .lab
-        .key_servers()
-        .map(|node| node.name.clone())
-        .collect();
+    let key_servers: Vec<String> = rig.lab.key_servers().map(|node| node.name.clone()).collect();
     start_without_key_servers(&mut rig);
     assert_nothing_leaves(&rig);
     // Once the key servers are back, the members can register through their own fail-close rules.
@@ -179,11 +164,8 @@ fn member_with_empty_allow_list_drops_everything_but_still_registers() {
     let node = rig.lab.node("m-1").expect("node");
     let binary = node.program.display().to_string();
     let configuration = node.configuration.display().to_string();
-    rig.run(
-        "m-1",
-        &[&binary, "reregister", "--fresh", "--config", &configuration],
-    )
-    .expect("reregister succeeds");
+    rig.run("m-1", &[&binary, "reregister", "--fresh", "--config", &configuration])
+        .expect("reregister succeeds");
     Rig::wait_for("the member to be closed", TIMEOUT, || {
         let status = rig.member_status("m-1")?;
         Ok((status["guard"]["closed"] == true).then_some(()))

@@ -24,9 +24,7 @@ fn member_manifest(name: &str, annotations: &str, extra_spec: &str) -> String {
 #[ignore = "needs root"]
 fn members_register_and_rekey_with_key_server_behind_encrypt_all_gateway() {
     let everything = encrypt_everything().replace("replicas: 3", "replicas: 1");
-    let (group, _) = everything
-        .rsplit_once("---\n")
-        .expect("the GroupMember is the last");
+    let (group, _) = everything.rsplit_once("---\n").expect("the GroupMember is the last");
     let text = [
         group.to_owned(),
         member_manifest("m-1", "lab.getvpn.dev/behind: ks-0", ""),
@@ -70,27 +68,19 @@ fn site_hosts_communicate_through_gateways_and_fail_over() {
     assert!(audit.has_passed_audit(), "{audit:?}");
 
     // Fail over to the second gateway as the guide on sites describes.
-    rig.run("core", &["ip", "link", "set", "m-1", "down"])
-        .expect("down");
+    rig.run("core", &["ip", "link", "set", "m-1", "down"]).expect("down");
     let route = ["ip", "route", "delete", "default", "metric", "1"];
     rig.run("paris", &route).expect("the first gateway's route");
     let host = |name: &str| rig.lab.find_node_or_lan_host(name).expect("a host");
-    let pairs = [
-        (host("paris"), host("vault")),
-        (host("vault"), host("paris")),
-    ];
+    let pairs = [(host("paris"), host("vault")), (host("vault"), host("paris"))];
     assert!(
-        ping::find_unreachable_pairs(&pairs, false, PING_TIMEOUT_SECONDS)
-            .expect("ping")
-            .is_empty()
+        ping::find_unreachable_pairs(&pairs, false, PING_TIMEOUT_SECONDS).expect("ping").is_empty()
     );
 }
 
 /// Runs the plugin against the lab `changes`. Returns the exit code and stdout.
 fn run_plugin(arguments: &[&str]) -> (Option<i32>, String) {
-    let binary = preflight::check_host_requirements()
-        .expect("programs")
-        .plugin;
+    let binary = preflight::check_host_requirements().expect("programs").plugin;
     let output = Command::new(binary)
         .args(arguments)
         .args(["--name", "changes"])
@@ -98,10 +88,7 @@ fn run_plugin(arguments: &[&str]) -> (Option<i32>, String) {
         .expect("the plugin runs");
     let stderr = String::from_utf8_lossy(&output.stderr);
     println!("{arguments:?}: {stderr}");
-    (
-        output.status.code(),
-        String::from_utf8_lossy(&output.stdout).into_owned(),
-    )
+    (output.status.code(), String::from_utf8_lossy(&output.stdout).into_owned())
 }
 
 #[test]
@@ -125,10 +112,7 @@ fn running_lab_applies_changes_and_readmits_evicted_member() {
     wait_for_connectivity();
 
     // Add a group-wide rule and a member-local bypass.
-    let file = tempfile::Builder::new()
-        .suffix(".yaml")
-        .tempfile()
-        .expect("a file");
+    let file = tempfile::Builder::new().suffix(".yaml").tempfile().expect("a file");
     let path = file.path().to_str().expect("text").to_owned();
     let changed = text
         .replace(
@@ -146,10 +130,7 @@ fn running_lab_applies_changes_and_readmits_evicted_member() {
     assert!(list.contains("destination ports 2049-2049"), "{list}");
     wait_for_connectivity();
     // Add a member that did not exist when the lab was started.
-    assert_eq!(
-        run_plugin(&["lab", "apply", "-f", &path, "--members", "3"]).0,
-        Some(0)
-    );
+    assert_eq!(run_plugin(&["lab", "apply", "-f", &path, "--members", "3"]).0, Some(0));
     let (code, stdout) = run_plugin(&["lab", "ping", "--all", "--wait", "10"]);
     assert_eq!((code, stdout.trim()), (Some(0), "6 of 6 pings answered"));
     // A change that requires recreating the lab is rejected and has no effect.

@@ -22,11 +22,7 @@ fn yaml_from_guide(name: &str) -> String {
     let pages = Path::new(env!("CARGO_MANIFEST_DIR")).join("../docs/how-to");
     let text = fs::read_to_string(pages.join(name)).expect("the page");
     let (_, block) = text.split_once("```yaml\n").expect("a block");
-    block
-        .split_once("```")
-        .expect("a closing code fence")
-        .0
-        .to_owned()
+    block.split_once("```").expect("a closing code fence").0.to_owned()
 }
 
 fn address(rig: &Rig, node: &str) -> String {
@@ -54,10 +50,7 @@ fn restart_with_gdoi(
     let node = rig.lab.node(member).expect("a member");
     let socket = node.control_socket.as_ref().expect("a socket").display();
     let mut text = yaml_from_guide("gdoi-key-servers.md")
-        .replace(
-            "name: edge",
-            &format!("name: {member}\ncontrolSocket: {socket}"),
-        )
+        .replace("name: edge", &format!("name: {member}\ncontrolSocket: {socket}"))
         .replace("groupID: 1234", &format!("groupID: {group_id}"))
         .replace("\"192.0.2.10:848\", \"192.0.2.11:848\"", &servers);
     if !overrides.is_empty() {
@@ -67,10 +60,8 @@ fn restart_with_gdoi(
     fs::write(&node.configuration, text).expect("written");
     let key = node.configuration.with_file_name("psk.key");
     fs::write(key, hex::encode(DEFAULT_PSK)).expect("written");
-    rig.start_until(member, "a GDOI registration result", |status| {
-        condition(&status["groups"][0])
-    })
-    .expect("the member starts");
+    rig.start_until(member, "a GDOI registration result", |status| condition(&status["groups"][0]))
+        .expect("the member starts");
     rig.lab.save().expect("the lab state is saved");
     assert_eq!(group_status(rig, member)["protocol"], "GDOI");
 }
@@ -92,17 +83,11 @@ fn run_under_traffic(rig: &Rig, pairs: &[(&str, &str)], min_spis: usize, steps: 
     for flow in flows {
         let report = flow.stop().expect("traffic");
         println!("{report:?}");
-        assert!(
-            report.sent > 0 && report.lost() == 0 && report.rejected == 0,
-            "{report:?}"
-        );
+        assert!(report.sent > 0 && report.lost() == 0 && report.rejected == 0, "{report:?}");
     }
     let audit = watch.finish().expect("capture");
     println!("{audit:?}");
-    assert!(
-        audit.has_passed_audit() && audit.raw_esp > 0 && audit.spis >= min_spis,
-        "{audit:?}"
-    );
+    assert!(audit.has_passed_audit() && audit.raw_esp > 0 && audit.spis >= min_spis, "{audit:?}");
 }
 
 #[test]
@@ -113,11 +98,9 @@ fn member_registers_by_certificate_and_reports_unaccepted_key_server() {
     let ca = TestCa::new();
     let certify = |node: &Node, name: &str, change: &dyn Fn(&mut Value, Value)| {
         let issued = ca.issue(name, KeyType::Rsa);
-        for (file, text) in [
-            ("rsa.crt", issued.pem()),
-            ("rsa.key", issued.key_pem()),
-            ("rsa-ca.crt", ca.pem()),
-        ] {
+        for (file, text) in
+            [("rsa.crt", issued.pem()), ("rsa.key", issued.key_pem()), ("rsa-ca.crt", ca.pem())]
+        {
             fs::write(node.configuration.with_file_name(file), text).expect("written");
         }
         let text = fs::read_to_string(&node.configuration).expect("the configuration file");
@@ -132,20 +115,14 @@ fn member_registers_by_certificate_and_reports_unaccepted_key_server() {
     rig.kill_key_servers().expect("killed");
     let servers: Vec<Node> = rig.lab.key_servers().cloned().collect();
     for node in &servers {
-        certify(node, "ks.example", &|it, files| {
-            it["authentication"]["certificate"] = files
-        });
+        certify(node, "ks.example", &|it, files| it["authentication"]["certificate"] = files);
     }
     for node in &servers {
         rig.start(&node.name).expect("started");
     }
     for (member, key_server, expected_error) in [
         ("m-1", "ks.example", ""),
-        (
-            "m-2",
-            "other.example",
-            "failed to authenticate the key server: ",
-        ),
+        ("m-2", "other.example", "failed to authenticate the key server: "),
     ] {
         rig.kill(member).expect("killed");
         certify(
@@ -161,16 +138,10 @@ fn member_registers_by_certificate_and_reports_unaccepted_key_server() {
                 });
             },
         );
-        rig.start_until(
-            member,
-            "a GDOI registration result",
-            |status| match expected_error {
-                "" => status["groups"][0]["registered"] == true,
-                _ => status["groups"][0]["lastError"]
-                    .to_string()
-                    .contains(expected_error),
-            },
-        )
+        rig.start_until(member, "a GDOI registration result", |status| match expected_error {
+            "" => status["groups"][0]["registered"] == true,
+            _ => status["groups"][0]["lastError"].to_string().contains(expected_error),
+        })
         .expect(member);
     }
     rig.lab.save().expect("the lab state is saved");
@@ -180,10 +151,7 @@ fn member_registers_by_certificate_and_reports_unaccepted_key_server() {
     rig.primary().expect("a primary");
     let listed = || {
         let rows = rig.member_rows()?;
-        Ok(rows
-            .iter()
-            .any(|it| it.gdoi && it.identity == "FQDN:m-1.example")
-            .then_some(()))
+        Ok(rows.iter().any(|it| it.gdoi && it.identity == "FQDN:m-1.example").then_some(()))
     };
     Rig::wait_for("the member in the list", TIMEOUT, listed)
         .expect("the member is listed by its FQDN");
@@ -205,23 +173,15 @@ fn traffic_is_dropped_if_third_party_policy_needs_unsupported_cipher() {
         Rig::up_from_yaml(&yaml_from_guide("routers.md"), "pull-cbc", Some(2)).expect("lab");
     let _server = start_third_party_key_server(&rig, "ks-0", "cbc");
     restart_with_gdoi(&mut rig, "m-1", 1234, "failureMode: FailOpen\n", |it| {
-        it["lastError"]
-            .as_str()
-            .is_some_and(|it| it.contains("AES-CBC"))
+        it["lastError"].as_str().is_some_and(|it| it.contains("AES-CBC"))
     });
     assert_eq!(group_status(&rig, "m-1")["reason"], "PolicyUnusable");
     let watch = rig.start_audit().expect("capture");
     let flow = rig.start_traffic("m-1", "m-2", 500).expect("traffic");
     let tried = || Ok((flow.sent() > 200).then_some(()));
     Rig::wait_for("packets", TIMEOUT, tried).expect("sent");
-    let (report, audit) = (
-        flow.stop().expect("traffic"),
-        watch.finish().expect("capture"),
-    );
-    assert!(
-        audit.has_passed_audit() && report.received == 0,
-        "{report:?} {audit:?}"
-    );
+    let (report, audit) = (flow.stop().expect("traffic"), watch.finish().expect("capture"));
+    assert!(audit.has_passed_audit() && report.received == 0, "{report:?} {audit:?}");
 }
 
 mod alone {
@@ -292,9 +252,6 @@ mod alone {
             assert!(log.contains("new_rekey_sa=true"), "{log}");
         }
         let log = server.log();
-        assert!(
-            log.contains("acknowledgement: good") && !log.contains("BAD"),
-            "{log}"
-        );
+        assert!(log.contains("acknowledgement: good") && !log.contains("BAD"), "{log}");
     }
 }

@@ -12,9 +12,7 @@ fn reply_ttl(rig: &Rig, from: &str, to: &str) -> u8 {
     let count = PING_COUNT.to_string();
     // With a deadline (`-w`), ping runs until it has `count` replies. Otherwise it waits only two
     // round-trip times for the last reply and can miss it.
-    let ping = [
-        "ping", "-n", "-c", &count, "-i", "0.005", "-w", "60", &address,
-    ];
+    let ping = ["ping", "-n", "-c", &count, "-i", "0.005", "-w", "60", &address];
     let output = rig.run(from, &ping).expect("every echo answered");
     let ttls: Vec<u8> = output
         .lines()
@@ -49,8 +47,7 @@ fn encryption_adds_no_hop() {
         rig.kill(name).expect("kill");
         let binary = node.program.display().to_string();
         let configuration = node.configuration.display().to_string();
-        rig.run(name, &[&binary, "cleanup", "--config", &configuration])
-            .expect("clean-up");
+        rig.run(name, &[&binary, "cleanup", "--config", &configuration]).expect("clean-up");
     }
     let plaintext = reply_ttl(&rig, "m-1", "m-2");
 

@@ -46,11 +46,7 @@ fn assert_rejected_by_other_group(rig: &mut Rig, own: (&str, &str), other: (&str
             .collect()
     };
     let (own_servers, other_servers) = (key_servers(own.0), key_servers(other.0));
-    let node = rig
-        .members()
-        .into_iter()
-        .find(|node| node.groups == [own.0])
-        .expect("a member");
+    let node = rig.members().into_iter().find(|node| node.groups == [own.0]).expect("a member");
     let original = std::fs::read_to_string(&node.configuration).expect("configuration");
     let mut modified = original.replace(own.1, other.1);
     for (own, other) in own_servers.iter().zip(&other_servers) {
@@ -66,19 +62,15 @@ fn assert_rejected_by_other_group(rig: &mut Rig, own: (&str, &str), other: (&str
     .expect("refused");
     std::fs::write(&node.configuration, original).expect("written");
     rig.kill(&node.name).expect("kill");
-    rig.heal(&node.name)
-        .expect("its own key servers register it");
+    rig.heal(&node.name).expect("its own key servers register it");
 }
 
 // GET VPN row 22
 #[test]
 #[ignore = "needs root"]
 fn psk_and_certificate_groups_accept_only_their_own_method() {
-    let text = format!(
-        "{}---\n{}",
-        read_example("quickstart.yaml"),
-        read_example("certificates.yaml")
-    );
+    let text =
+        format!("{}---\n{}", read_example("quickstart.yaml"), read_example("certificates.yaml"));
     let mut rig =
         Rig::up_from_yaml(&text, "methods", Some(2)).expect("both groups' members joined");
     let (by_key, by_certificate) = (("branch", "1234"), ("campus", "3001"));
@@ -170,10 +162,8 @@ fn member_follows_a_key_server_name_to_its_new_address() {
     fs::write(&member.configuration, config.to_string()).expect("written");
 
     fs::write(&hosts, "192.0.2.9 ks.test\n").expect("written");
-    rig.start_until("m-1", "the first address", |status| {
-        status.to_string().contains("192.0.2.9")
-    })
-    .expect("resolved");
+    rig.start_until("m-1", "the first address", |status| status.to_string().contains("192.0.2.9"))
+        .expect("resolved");
     fs::write(&hosts, format!("{server} ks.test\n")).expect("written");
     rig.heal("m-1").expect("registered");
     assert_eq!(rig.ping_all().expect("ping"), (2, 2));

@@ -31,8 +31,7 @@ fn is_fail_closed(status: &Value) -> bool {
 fn force_fail_close(rig: &mut Rig, name: &str) {
     rig.kill_key_servers().expect("kill");
     rig.kill(name).expect("kill");
-    rig.start_until(name, "the member to fail closed", is_fail_closed)
-        .expect("closed");
+    rig.start_until(name, "the member to fail closed", is_fail_closed).expect("closed");
 }
 
 fn run_in_netns<T: Send>(namespace: &str, work: impl FnOnce() -> std::io::Result<T> + Send) -> T {
@@ -112,11 +111,7 @@ fn ospf_hellos_pass_bypass_while_member_is_unregistered() {
         ("[{ name: gre, protocol: GRE }]", "presets: []", false),
         // With `localBypass: Exclude`, the bypass list does not apply before the first
         // registration.
-        (
-            "[{ name: ospf, protocol: OSPF }]",
-            "presets: [], localBypass: Exclude",
-            false,
-        ),
+        ("[{ name: ospf, protocol: OSPF }]", "presets: [], localBypass: Exclude", false),
     ] {
         let text = encrypt_all_resources(&format!(
             "  failClosed: {{ {fail_closed} }}\n  bypass: {bypass}\n"
@@ -126,20 +121,12 @@ fn ospf_hellos_pass_bypass_while_member_is_unregistered() {
         let core = rig.lab.name.core_router_netns_name();
         let (member_address, gateway) = (node.addresses.ipv4, node.addresses.gateway_ipv4);
         // Use a short timeout only if the packet is expected to be dropped.
-        let timeout = if passes {
-            TIMEOUT
-        } else {
-            Duration::from_secs(2)
-        };
+        let timeout = if passes { TIMEOUT } else { Duration::from_secs(2) };
         let member = ospf_socket(&node.namespace, member_address, timeout);
         let router = ospf_socket(&core, gateway, timeout);
         force_fail_close(&mut rig, "m-1");
         for _ in 0..3 {
-            assert_eq!(
-                is_hello_delivered(&member, &router, gateway, b"hello"),
-                passes,
-                "{bypass}"
-            );
+            assert_eq!(is_hello_delivered(&member, &router, gateway, b"hello"), passes, "{bypass}");
             assert_eq!(
                 is_hello_delivered(&router, &member, member_address, b"hello too"),
                 passes,
@@ -152,10 +139,8 @@ fn ospf_hellos_pass_bypass_while_member_is_unregistered() {
 /// Moves the network namespace of `m-2` behind `m-1`, so that it reaches the key servers only
 /// through `m-1`. Returns the namespace's name.
 fn move_behind_gateway(rig: &mut Rig) -> String {
-    let (first, second) = (
-        rig.lab.node("m-1").expect("node").clone(),
-        rig.lab.node("m-2").expect("node").clone(),
-    );
+    let (first, second) =
+        (rig.lab.node("m-1").expect("node").clone(), rig.lab.node("m-2").expect("node").clone());
     let behind = second.namespace.clone();
     let run = |rig: &Rig, node: &str, line: &str| {
         let words: Vec<&str> = line.split(' ').collect();
@@ -163,38 +148,15 @@ fn move_behind_gateway(rig: &mut Rig) -> String {
     };
     // Connect `m-2` to `m-1` instead of the core.
     run(rig, "core", "ip link delete m-2");
-    run(
-        rig,
-        "m-1",
-        &format!("ip link add inner type veth peer name eth0 netns {behind}"),
-    );
-    run(
-        rig,
-        "m-1",
-        &format!(
-            "ip address add {}/24 dev inner",
-            second.addresses.gateway_ipv4
-        ),
-    );
+    run(rig, "m-1", &format!("ip link add inner type veth peer name eth0 netns {behind}"));
+    run(rig, "m-1", &format!("ip address add {}/24 dev inner", second.addresses.gateway_ipv4));
     run(rig, "m-1", "ip link set inner up");
     run(rig, "m-1", "sysctl -qw net.ipv4.ip_forward=1");
-    run(
-        rig,
-        "m-2",
-        &format!("ip address add {}/24 dev eth0", second.addresses.ipv4),
-    );
+    run(rig, "m-2", &format!("ip address add {}/24 dev eth0", second.addresses.ipv4));
     run(rig, "m-2", "ip link set eth0 up");
-    run(
-        rig,
-        "m-2",
-        &format!("ip route add default via {}", second.addresses.gateway_ipv4),
-    );
+    run(rig, "m-2", &format!("ip route add default via {}", second.addresses.gateway_ipv4));
     let network = Ipv4Addr::from(u32::from(second.addresses.ipv4) & 0xffff_ff00);
-    run(
-        rig,
-        "core",
-        &format!("ip route add {network}/24 via {}", first.addresses.ipv4),
-    );
+    run(rig, "core", &format!("ip route add {network}/24 via {}", first.addresses.ipv4));
     behind
 }
 
@@ -221,8 +183,7 @@ fn member_behind_fail_closed_gateway_registers_only_if_ike_is_allowed() {
         let node = rig.lab.node("m-1").expect("node").clone();
         let directory = node.configuration.parent().expect("directory").to_owned();
         std::fs::write(directory.join("psk.key"), "ab".repeat(32)).expect("written");
-        rig.start_until("m-1", "m-1 to be rejected", is_fail_closed)
-            .expect("refused");
+        rig.start_until("m-1", "m-1 to be rejected", is_fail_closed).expect("refused");
         rig.start_until("m-2", "m-2 to attempt registration", |status| {
             let group = &status["groups"][0];
             // The first attempt can fail even if IKE is allowed, so one failure is not conclusive.

@@ -43,20 +43,11 @@ fn fetch_traffic_keys(rig: &Rig, member: &str) -> Vec<Secret> {
     let mut buffer = vec![0; 65_535];
     loop {
         while let Some(transmit) = initiator.poll_transmit() {
-            socket
-                .send_to(&transmit.payload, transmit.remote)
-                .expect("sent");
+            socket.send_to(&transmit.payload, transmit.remote).expect("sent");
         }
         let (length, remote) = socket.recv_from(&mut buffer).expect("a response");
         let (now, unix) = (clock::now(), clock::since_epoch().as_secs());
-        initiator.handle_datagram(
-            now,
-            unix,
-            local,
-            remote,
-            &buffer[..length],
-            &mut entropy::fill,
-        );
+        initiator.handle_datagram(now, unix, local, remote, &buffer[..length], &mut entropy::fill);
         while let Some(event) = initiator.poll_event() {
             match event {
                 Event::Registered(registration) => {
@@ -75,11 +66,7 @@ fn no_copy_of_a_replaced_traffic_key_is_left_in_a_member() {
     let rig = Rig::up(&example_path("quickstart.yaml"), "memory", Some(3)).expect("lab");
     assert_eq!(rig.ping_all().expect("ping"), (6, 6));
     let process = rig.lab.node("m-1").expect("node").process;
-    let pid = process
-        .expect("m-1 is running")
-        .pid
-        .try_into()
-        .expect("a process ID");
+    let pid = process.expect("m-1 is running").pid.try_into().expect("a process ID");
     rig.kill("m-3").expect("killed");
     // The first round checks keys received at registration. The second round checks keys received
     // in a rekey.
@@ -89,9 +76,7 @@ fn no_copy_of_a_replaced_traffic_key_is_left_in_a_member() {
         // not be adjacent.
         let halves = || keys.iter().flat_map(|key| key.as_bytes()[..32].chunks(16));
         let copies = || -> usize {
-            halves()
-                .map(|half| processes::count_copies_in_memory(pid, half).expect("memory"))
-                .sum()
+            halves().map(|half| processes::count_copies_in_memory(pid, half).expect("memory")).sum()
         };
         for (from, to) in [("m-1", "m-2"), ("m-2", "m-1")] {
             let traffic = rig.start_traffic(from, to, 200).expect("traffic");
@@ -99,10 +84,7 @@ fn no_copy_of_a_replaced_traffic_key_is_left_in_a_member() {
             traffic.stop().expect("traffic");
         }
         assert!(copies() >= halves().count());
-        let replace = RekeyRequest {
-            replace: true,
-            ..RekeyRequest::default()
-        };
+        let replace = RekeyRequest { replace: true, ..RekeyRequest::default() };
         rig.rekey(&replace).expect("committed");
         Rig::wait_for("the keys to be erased", TIMEOUT, || match copies() {
             0 => Ok(Some(())),

@@ -11,17 +11,14 @@ use testbed::network::{self, PartitionScope};
 const TIMEOUT: Duration = Duration::from_secs(240);
 
 fn group_counter(rig: &Rig, member: &str, name: &str) -> u64 {
-    rig.member_status(member).expect("status")["groups"][0][name]
-        .as_u64()
-        .expect("a number")
+    rig.member_status(member).expect("status")["groups"][0][name].as_u64().expect("a number")
 }
 
 /// Returns the kernel's source filter for a multicast address on a member. An empty set means that
 /// any source is accepted.
 fn multicast_sources(rig: &Rig, member: &str, multicast_address: Ipv4Addr) -> BTreeSet<Ipv4Addr> {
-    let table = rig
-        .run(member, &["cat", "/proc/net/mcfilter"])
-        .expect("the multicast source filter table");
+    let table =
+        rig.run(member, &["cat", "/proc/net/mcfilter"]).expect("the multicast source filter table");
     let address = |field: &str| -> Option<Ipv4Addr> {
         let number = u32::from_str_radix(field.strip_prefix("0x")?, 16);
         number.ok().map(Ipv4Addr::from)
@@ -120,18 +117,14 @@ mod alone {
     )
     .expect("rules");
         let registrations = |name: &str| group_counter(&rig, name, "registrations");
-        let before: Vec<u64> = ["m-1", "m-2", "m-3"]
-            .iter()
-            .map(|name| registrations(name))
-            .collect();
+        let before: Vec<u64> =
+            ["m-1", "m-2", "m-3"].iter().map(|name| registrations(name)).collect();
         let rekeys = group_counter(&rig, "m-2", "rekeysAccepted");
         let watch = rig.start_audit().expect("capture");
         let traffic = rig.start_traffic("m-1", "m-2", 500).expect("traffic");
-        Rig::wait_for(
-            "the member without multicast to register again, twice",
-            TIMEOUT,
-            || Ok((registrations("m-2") >= before[1] + 2).then_some(())),
-        )
+        Rig::wait_for("the member without multicast to register again, twice", TIMEOUT, || {
+            Ok((registrations("m-2") >= before[1] + 2).then_some(()))
+        })
         .expect("registration");
         let report = traffic.stop().expect("traffic");
         let audit = watch.finish().expect("capture");
@@ -143,11 +136,8 @@ mod alone {
             "m-2 must not receive any rekey"
         );
         // The example has `sources: KeyServers`.
-        let key_servers: BTreeSet<Ipv4Addr> = rig
-            .lab
-            .key_servers()
-            .map(|node| node.addresses.ipv4)
-            .collect();
+        let key_servers: BTreeSet<Ipv4Addr> =
+            rig.lab.key_servers().map(|node| node.addresses.ipv4).collect();
         let address = Ipv4Addr::new(239, 192, 0, 1);
         for (name, before) in [("m-1", before[0]), ("m-3", before[2])] {
             assert_eq!(
@@ -156,11 +146,7 @@ mod alone {
                 "{name} must get its keys by multicast without registering again"
             );
             assert!(group_counter(&rig, name, "rekeysAccepted") >= 2, "{name}");
-            assert_eq!(
-                multicast_sources(&rig, name, address),
-                key_servers,
-                "{name}"
-            );
+            assert_eq!(multicast_sources(&rig, name, address), key_servers, "{name}");
         }
     }
 }

@@ -56,10 +56,7 @@ fn containers_behind_nat_are_encrypted_and_accept_nothing_unencrypted() {
     let (member_address, peer) = (node("m-1").addresses.ipv4, node("m-2").addresses.ipv4);
     let container = Host::new("gvt-container");
     for line in [
-        &format!(
-            "ip link add docker0 type veth peer name eth0 netns {}",
-            container.0
-        ),
+        &format!("ip link add docker0 type veth peer name eth0 netns {}", container.0),
         "ip address add 172.17.0.1/16 dev docker0",
         "ip link set docker0 up",
         "sysctl -qw net.ipv4.ip_forward=1",
@@ -76,28 +73,17 @@ fn containers_behind_nat_are_encrypted_and_accept_nothing_unencrypted() {
     datagrams.send_to(CANARY, (peer, 9)).expect("sent");
     wait_for_drop(&rig, "clear_outbound");
     let remote = &node("m-2").namespace;
-    assert_eq!(
-        exchange_canary(&container.0, (peer, 5000).into(), remote, 5000),
-        member_address
-    );
-    assert_eq!(
-        exchange_canary(remote, (member_address, 8080).into(), &container.0, 80),
-        peer
-    );
+    assert_eq!(exchange_canary(&container.0, (peer, 5000).into(), remote, 5000), member_address);
+    assert_eq!(exchange_canary(remote, (member_address, 8080).into(), &container.0, 80), peer);
     let audit = watch.finish().expect("capture");
     println!("{audit:?}");
-    assert!(
-        audit.has_passed_audit() && audit.esp_in_udp > 0,
-        "{audit:?}"
-    );
+    assert!(audit.has_passed_audit() && audit.esp_in_udp > 0, "{audit:?}");
 
     // A non-member sends plaintext to the published port from a protected address.
     run_on_node(&rig, "core", "ip address add 10.1.250.1/32 dev lo");
     let core = rig.lab.name.core_router_netns_name();
     let outsider = run_in_netns(&core, || UdpSocket::bind("10.1.250.1:0"));
-    outsider
-        .send_to(b"unencrypted", (member_address, 8080))
-        .expect("sent");
+    outsider.send_to(b"unencrypted", (member_address, 8080)).expect("sent");
     wait_for_drop(&rig, "clear_inbound");
     datagrams.set_nonblocking(true).expect("a socket");
     assert!(datagrams.recv(&mut [0; 64]).is_err());
@@ -134,12 +120,7 @@ fn member_on_bridge_port_drops_traffic_and_reports_bridge() {
     assert!(audit.has_passed_audit(), "{audit:?}");
 
     let mut check = Command::new("ip");
-    check
-        .args(["netns", "exec", &node.namespace])
-        .arg(&node.program);
+    check.args(["netns", "exec", &node.namespace]).arg(&node.program);
     let (code, text) = binaries::run(check.args(["check", "--config"]).arg(&node.configuration));
-    assert!(
-        code != 0 && text.contains("specify `br0` instead"),
-        "{text}"
-    );
+    assert!(code != 0 && text.contains("specify `br0` instead"), "{text}");
 }

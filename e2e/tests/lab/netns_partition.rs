@@ -42,11 +42,7 @@ fn key_server_without_quorum_creates_no_keys() {
     })
     .expect("no quorum");
     let keys = |status: &crds::admin::status::GroupStatus| -> Vec<String> {
-        status
-            .traffic_keys
-            .iter()
-            .map(|key| key.spi.clone())
-            .collect()
+        status.traffic_keys.iter().map(|key| key.spi.clone()).collect()
     };
     assert_eq!(keys(&status.groups[0]), keys(&before), "no new key");
     // Members keep using their existing keys.
@@ -85,10 +81,7 @@ fn minority_partition_serves_existing_keys_and_converges_after_healing() {
     // still passes.
     let in_minority = |name: &str| minority.iter().any(|node| node.name == name);
     let server_names = || servers.iter().map(|node| node.name.as_str());
-    for inner in server_names()
-        .filter(|name| in_minority(name))
-        .chain(["m-2"])
-    {
+    for inner in server_names().filter(|name| in_minority(name)).chain(["m-2"]) {
         for outer in server_names().filter(|name| !in_minority(name)) {
             network::add_partition(&rig.lab.name, PartitionScope::Pair(inner, outer)).expect("cut");
         }
@@ -103,18 +96,15 @@ fn minority_partition_serves_existing_keys_and_converges_after_healing() {
     rig.start("m-2").expect("start");
     node_control::wait_ready(&rig.lab, "m-2", TIMEOUT).expect("registered by the minority");
     assert_eq!(rig.ping_all().expect("ping"), (2, 2));
-    let registered = Rig::wait_for(
-        "both minority key servers to report their registrations",
-        TIMEOUT,
-        || {
+    let registered =
+        Rig::wait_for("both minority key servers to report their registrations", TIMEOUT, || {
             let mut registered = 0;
             for node in &minority {
                 registered += group(node)?.1.members_without_quorum;
             }
             Ok(Some(registered))
-        },
-    )
-    .expect("status");
+        })
+        .expect("status");
     // The member registered with one minority key server, or with both if the first responded late.
     assert!((1..=2).contains(&registered), "{registered}");
 
@@ -169,10 +159,8 @@ mod alone {
         Rig::wait_for("the old primary to follow", TIMEOUT, || {
             let status = admin.fetch_status(&node)?;
             let (leader, group) = rig.primary()?;
-            let in_sync = status
-                .groups
-                .iter()
-                .any(|local_group| local_group.generation == group.generation);
+            let in_sync =
+                status.groups.iter().any(|local_group| local_group.generation == group.generation);
             // If the old primary leads again, the final assertion decides whether that is acceptable.
             let follows = status.role == ServerRole::Secondary || leader == old;
             Ok((in_sync && follows).then_some(()))

@@ -37,26 +37,14 @@ fn attach_host(rig: &mut Rig, encapsulation: &str, number: u16) -> Host {
     }
     run_ip(&format!("-n {name} link set lo up"));
     for last in [2, 3, 4] {
-        run_ip(&format!(
-            "-n {name} address add 10.1.{site}.{last}/24 dev eth0"
-        ));
-        run_ip(&format!(
-            "-n {name} address add fd00:1:{site}::{last}/64 dev eth0 nodad"
-        ));
+        run_ip(&format!("-n {name} address add 10.1.{site}.{last}/24 dev eth0"));
+        run_ip(&format!("-n {name} address add fd00:1:{site}::{last}/64 dev eth0 nodad"));
     }
     run_ip(&format!("-n {name} link set eth0 up"));
     run_ip(&format!("-n {name} route add default via 10.1.{site}.1"));
     run_ip(&format!("-n {name} route add default via fd00:1:{site}::1"));
-    run_on_node(
-        rig,
-        "core",
-        &format!("ip route add 10.1.{site}.0/24 via 10.1.{number}.2"),
-    );
-    run_on_node(
-        rig,
-        "core",
-        &format!("ip route add fd00:1:{site}::/64 via fd00:1:{number}::2"),
-    );
+    run_on_node(rig, "core", &format!("ip route add 10.1.{site}.0/24 via 10.1.{number}.2"));
+    run_on_node(rig, "core", &format!("ip route add fd00:1:{site}::/64 via fd00:1:{number}::2"));
     // Restart the member, so that it detects at startup that it is a gateway.
     rig.kill(&member).expect("kill");
     rig.heal(&member).expect("heal");
@@ -90,9 +78,7 @@ fn run_mtu_reduction(encapsulation: &str) -> Rig {
         .replace("  transform:\n", &encapsulated);
     let name = format!("path-{}", encapsulation.to_lowercase());
     let mut rig = Rig::up_from_yaml(&text, &name, Some(2)).expect("lab");
-    let (first, second) = [1, 2]
-        .map(|number| attach_host(&mut rig, encapsulation, number))
-        .into();
+    let (first, second) = [1, 2].map(|number| attach_host(&mut rig, encapsulation, number)).into();
     let mut transfers = ["10.1.102.2", "fd00:1:102::2", "10.1.102.3", "fd00:1:102::3"].map(|to| {
         let address: IpAddr = to.parse().expect("an address");
         let mut transfer = Transfer::open(&first.0, &second.0, address);
@@ -102,16 +88,8 @@ fn run_mtu_reduction(encapsulation: &str) -> Rig {
     let (with_icmp, without_icmp) = transfers.split_at_mut(2);
     let shrink = |transfers: &mut [(&str, Transfer)]| {
         for (to, transfer) in transfers {
-            let gateway = if to.contains(':') {
-                "fd00:1:2::2"
-            } else {
-                "10.1.2.2"
-            };
-            run_on_node(
-                &rig,
-                "core",
-                &format!("ip route add {to} via {gateway} mtu lock 1400"),
-            );
+            let gateway = if to.contains(':') { "fd00:1:2::2" } else { "10.1.2.2" };
+            run_on_node(&rig, "core", &format!("ip route add {to} via {gateway} mtu lock 1400"));
             println!("{to}: {:?}", transfer.send_chunk());
             transfer.send_chunk();
         }

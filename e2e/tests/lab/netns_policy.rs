@@ -82,15 +82,11 @@ mod alone {
         wait_for_actions(&rig, &["encrypt"]);
 
         let recording = e2e::wire::Recording::start(&rig.lab).expect("capture");
-        let traffic = rig
-            .start_traffic("m-1", "m-2", PACKETS_PER_SECOND)
-            .expect("traffic");
+        let traffic = rig.start_traffic("m-1", "m-2", PACKETS_PER_SECOND).expect("traffic");
         let wait_for_packets = |count: u64| {
             let until = traffic.received() + count;
-            Rig::wait_for("traffic", TIMEOUT, || {
-                Ok((traffic.received() >= until).then_some(()))
-            })
-            .expect("traffic");
+            Rig::wait_for("traffic", TIMEOUT, || Ok((traffic.received() >= until).then_some(())))
+                .expect("traffic");
         };
         wait_for_packets(100);
         let mut second = first.clone();
@@ -128,9 +124,6 @@ mod alone {
             .collect();
         let encrypted = esp_flags.iter().filter(|esp| **esp).count();
         assert!(encrypted >= 200, "{encrypted} of {}", esp_flags.len());
-        assert_eq!(
-            (esp_flags.first(), esp_flags.last()),
-            (Some(&false), Some(&false))
-        );
+        assert_eq!((esp_flags.first(), esp_flags.last()), (Some(&false), Some(&false)));
     }
 }

@@ -57,17 +57,13 @@ fn copy_dir(from: PathBuf, to: PathBuf) {
 fn restart_member(rig: &mut Rig, member: &str) {
     rig.kill(member).expect("killed");
     let ready = |status: &serde_json::Value| status["ready"] == true;
-    rig.start_until(member, "the member to be ready", ready)
-        .expect("ready");
+    rig.start_until(member, "the member to be ready", ready).expect("ready");
 }
 
 /// Waits until the key servers list `m-3` as evicted. Asserts that it is cut off, and that it is
 /// rejected when it registers again.
 fn assert_still_evicted(rig: &mut Rig) {
-    let (admin, group) = (
-        LabAdminClient::new(&rig.lab.name).expect("admin"),
-        rig.group(),
-    );
+    let (admin, group) = (LabAdminClient::new(&rig.lab.name).expect("admin"), rig.group());
     Rig::wait_for("the eviction to be listed", TIMEOUT, || {
         let listed = admin.call_primary_key_server(&rig.lab, &group, async |client| {
             client.evicted(&group).await
@@ -78,8 +74,7 @@ fn assert_still_evicted(rig: &mut Rig) {
     assert_cut_off(rig, "m-3");
     rig.kill("m-3").expect("killed");
     let is_rejected = |status: &serde_json::Value| status["groups"][0]["reason"] == "NotAuthorized";
-    rig.start_until("m-3", "m-3 to be rejected", is_rejected)
-        .expect("refused");
+    rig.start_until("m-3", "m-3 to be rejected", is_rejected).expect("refused");
 }
 
 #[test]
@@ -117,10 +112,8 @@ fn members_register_again_after_all_volumes_were_lost_and_can_be_evicted() {
         std::fs::create_dir(volume_path(&rig, name)).expect("created");
     }
     start_key_servers(&mut rig, &KEY_SERVERS);
-    let (admin, policy) = (
-        LabAdminClient::new(&rig.lab.name).expect("admin"),
-        &rig.lab.groups[0].policy,
-    );
+    let (admin, policy) =
+        (LabAdminClient::new(&rig.lab.name).expect("admin"), &rig.lab.groups[0].policy);
     let put = admin.call_primary_key_server(&rig.lab, &policy.name, async |client| {
         client.put_group(policy).await
     });
@@ -159,15 +152,9 @@ mod alone {
         let reports = streams.map(|stream| stream.stop().expect("traffic"));
         let audit = watch.finish().expect("capture");
         println!("{audit:?}\n{reports:?}");
-        assert!(
-            audit.has_passed_audit() && audit.esp_in_udp > 0,
-            "{audit:?}"
-        );
+        assert!(audit.has_passed_audit() && audit.esp_in_udp > 0, "{audit:?}");
         assert_eq!(pinged, (12, 12));
-        assert!(
-            reports.iter().all(|it| it.sent > 0 && it.lost() == 0),
-            "{reports:?}"
-        );
+        assert!(reports.iter().all(|it| it.sent > 0 && it.lost() == 0), "{reports:?}");
         assert_ne!(rig.active_spi("m-1").expect("status"), before);
     }
 
@@ -190,9 +177,7 @@ mod alone {
         }
         let log = &rig.lab.node("ks-0").expect("node").log;
         Rig::wait_for("the survivor to report the loss", TIMEOUT, || {
-            Ok(std::fs::read_to_string(log)?
-                .contains("majority_lost")
-                .then_some(()))
+            Ok(std::fs::read_to_string(log)?.contains("majority_lost").then_some(()))
         })
         .expect("reported");
         // The client contacts ks-0 first.
@@ -215,13 +200,7 @@ mod alone {
         let reports = streams.map(|stream| stream.stop().expect("traffic"));
         let audit = watch.finish().expect("capture");
         println!("{audit:?}\n{reports:?}");
-        assert!(
-            audit.has_passed_audit() && audit.esp_in_udp > 0,
-            "{audit:?}"
-        );
-        assert!(
-            reports.iter().all(|it| it.sent > 0 && it.lost() == 0),
-            "{reports:?}"
-        );
+        assert!(audit.has_passed_audit() && audit.esp_in_udp > 0, "{audit:?}");
+        assert!(reports.iter().all(|it| it.sent > 0 && it.lost() == 0), "{reports:?}");
     }
 }

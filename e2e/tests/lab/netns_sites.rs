@@ -22,53 +22,29 @@ fn convert_to_site_host(rig: &mut Rig, host: &str, members: &[&str]) {
     rig.kill(host).expect("kill");
     let binary = node.program.display().to_string();
     let configuration = node.configuration.display().to_string();
-    rig.run(host, &[&binary, "cleanup", "--config", &configuration])
-        .expect("clean-up");
+    rig.run(host, &[&binary, "cleanup", "--config", &configuration]).expect("clean-up");
     run(rig, "core", &format!("ip link delete {host}"));
-    run(
-        rig,
-        host,
-        &format!("ip address add {}/32 dev lo", node.addresses.ipv4),
-    );
+    run(rig, host, &format!("ip address add {}/32 dev lo", node.addresses.ipv4));
     for (index, member) in members.iter().enumerate() {
         run(rig, member, "sysctl -qw net.ipv4.ip_forward=1");
         run(
             rig,
             member,
-            &format!(
-                "ip link add site type veth peer name to-{index} netns {}",
-                node.namespace
-            ),
+            &format!("ip link add site type veth peer name to-{index} netns {}", node.namespace),
         );
-        run(
-            rig,
-            member,
-            &format!("ip address add 192.0.2.{}/30 dev site", 4 * index + 1),
-        );
+        run(rig, member, &format!("ip address add 192.0.2.{}/30 dev site", 4 * index + 1));
         run(rig, member, "ip link set site up");
-        run(
-            rig,
-            host,
-            &format!("ip address add 192.0.2.{}/30 dev to-{index}", 4 * index + 2),
-        );
+        run(rig, host, &format!("ip address add 192.0.2.{}/30 dev to-{index}", 4 * index + 2));
         run(rig, host, &format!("ip link set to-{index} up"));
         let next_hop = format!("via 192.0.2.{} dev site", 4 * index + 2);
-        run(
-            rig,
-            member,
-            &format!("ip route add {}/32 {next_hop}", node.addresses.ipv4),
-        );
+        run(rig, member, &format!("ip route add {}/32 {next_hop}", node.addresses.ipv4));
         // Restart the member, so that it detects at startup that it is a gateway.
         rig.kill(member).expect("kill");
         rig.heal(member).expect("heal");
     }
     let links = (0..members.len()).map(|index| format!("to-{index}"));
     for setting in std::iter::once("all".to_owned()).chain(links) {
-        run(
-            rig,
-            host,
-            &format!("sysctl -qw net.ipv4.conf.{setting}.rp_filter=0"),
-        );
+        run(rig, host, &format!("sysctl -qw net.ipv4.conf.{setting}.rp_filter=0"));
     }
 }
 
@@ -83,16 +59,8 @@ fn ping_through_snat(
     convert_to_site_host(&mut rig, "m-4", &["m-1"]);
     let address = |name: &str| rig.lab.node(name).expect("node").addresses.ipv4;
     let (gateway, peer, host) = (address("m-1"), address("m-2"), address("m-4"));
-    run(
-        &rig,
-        "core",
-        &format!("ip route add {SNAT_ADDRESS}/32 via {gateway}"),
-    );
-    run(
-        &rig,
-        "m-4",
-        &format!("ip route add {peer}/32 via 192.0.2.1 src {host}"),
-    );
+    run(&rig, "core", &format!("ip route add {SNAT_ADDRESS}/32 via {gateway}"));
+    run(&rig, "m-4", &format!("ip route add {peer}/32 via 192.0.2.1 src {host}"));
     let translation = format!(
         "table ip translator {{ chain leaving {{ type nat hook postrouting priority srcnat; ip saddr {host} snat to {SNAT_ADDRESS}; }}; }}"
     );
@@ -101,20 +69,8 @@ fn ping_through_snat(
     let count = PING_COUNT.to_string();
     // With a deadline (`-w`), ping runs until it has `count` replies. Without a deadline, it sends
     // exactly `count` requests.
-    let timeout_args = if expect_replies {
-        ["-w", "60"]
-    } else {
-        ["-W", "1"]
-    };
-    let ping = [
-        "ping",
-        "-c",
-        &count,
-        "-i",
-        "0.2",
-        timeout_args[0],
-        timeout_args[1],
-    ];
+    let timeout_args = if expect_replies { ["-w", "60"] } else { ["-W", "1"] };
+    let ping = ["ping", "-c", &count, "-i", "0.2", timeout_args[0], timeout_args[1]];
     // Ignore the ping result, because only the captured packets matter.
     let _ = rig.run("m-4", &[&ping[..], &[&peer.to_string()]].concat());
     let captured = recording.finish().expect("capture");
@@ -125,10 +81,7 @@ fn ping_through_snat(
             packet.is_between(translated, peer.into()) || packet.is_between(peer.into(), translated)
         })
         .collect();
-    (
-        translated_packets,
-        rig.member_status("m-1").expect("status"),
-    )
+    (translated_packets, rig.member_status("m-1").expect("status"))
 }
 
 const SNAT_ADDRESS: &str = "192.0.2.2";
@@ -151,10 +104,7 @@ fn snat_source_is_diagnosed_without_permit_rule_and_encrypted_with_it() {
         .unwrap_or_else(|| panic!("no such finding: {findings:?}"));
     assert!(unmatched.message.starts_with("5 packets"), "{unmatched:?}");
     assert!(unmatched.message.contains(SNAT_ADDRESS), "{unmatched:?}");
-    assert!(
-        unmatched.remedy.contains("permit the translated"),
-        "{unmatched:?}"
-    );
+    assert!(unmatched.remedy.contains("permit the translated"), "{unmatched:?}");
 
     let permitted = text.replace(
         "  rules:\n",
@@ -177,17 +127,9 @@ fn add_uplink(rig: &Rig, member: &str, name: &str, network: &str) {
         "core",
         &format!("ip link add {core_interface} type veth peer name {name} netns {namespace}"),
     );
-    run(
-        rig,
-        "core",
-        &format!("ip address add {network}.1/24 dev {core_interface}"),
-    );
+    run(rig, "core", &format!("ip address add {network}.1/24 dev {core_interface}"));
     run(rig, "core", &format!("ip link set {core_interface} up"));
-    run(
-        rig,
-        member,
-        &format!("ip address add {network}.2/24 dev {name}"),
-    );
+    run(rig, member, &format!("ip address add {network}.2/24 dev {name}"));
     run(rig, member, &format!("ip link set {name} up"));
 }
 
@@ -202,11 +144,7 @@ fn only_configured_interfaces_encrypt() {
     let address = |name: &str| rig.lab.node(name).expect("node").addresses.ipv4;
     let (second, third) = (address("m-2"), address("m-3"));
     // Route `m-2` through `eth1`. `m-3` is still reached through `eth0`.
-    run(
-        &rig,
-        "m-1",
-        &format!("ip route add {second}/32 via 10.1.101.1 dev eth1"),
-    );
+    run(&rig, "m-1", &format!("ip route add {second}/32 via 10.1.101.1 dev eth1"));
     let node = rig.lab.node("m-1").expect("node").clone();
     let text = std::fs::read_to_string(&node.configuration).expect("configuration");
     let lines: Vec<String> = text
@@ -226,30 +164,19 @@ fn only_configured_interfaces_encrypt() {
     let ping = |to: &str| rig.run("m-1", &["ping", "-c", "2", "-i", "0.2", "-w", "60", to]);
     let tx_packets = |interface: &str| -> u64 {
         let file = format!("/sys/class/net/{interface}/statistics/tx_packets");
-        let text = rig
-            .run("m-1", &["cat", &file])
-            .expect("the tx_packets counter");
+        let text = rig.run("m-1", &["cat", &file]).expect("the tx_packets counter");
         text.trim().parse().expect("a number")
     };
     let before = tx_packets("eth1");
     ping(&second.to_string()).expect("by the second interface");
-    assert!(
-        tx_packets("eth1") >= before + 2,
-        "the pings must leave through eth1"
-    );
+    assert!(tx_packets("eth1") >= before + 2, "the pings must leave through eth1");
     let before = tx_packets("eth0");
     ping(&third.to_string()).expect("by the first interface");
-    assert!(
-        tx_packets("eth0") >= before + 2,
-        "the pings must leave through eth0"
-    );
+    assert!(tx_packets("eth0") >= before + 2, "the pings must leave through eth0");
     ping("10.1.102.1").expect("ping through the unprotected interface succeeds");
     let captured = recording.finish().expect("capture");
     let sent = |to: IpAddr| -> Vec<&CapturedPacket> {
-        captured
-            .iter()
-            .filter(|packet| packet.destination == to)
-            .collect()
+        captured.iter().filter(|packet| packet.destination == to).collect()
     };
     for to in [second, third] {
         let packets = sent(to.into());
@@ -258,11 +185,7 @@ fn only_configured_interfaces_encrypt() {
     }
     let plaintext = sent("10.1.102.1".parse().expect("an address"));
     assert!(plaintext.len() >= 2);
-    assert!(
-        plaintext
-            .iter()
-            .all(|packet| !packet.esp && packet.protocol == 1)
-    );
+    assert!(plaintext.iter().all(|packet| !packet.esp && packet.protocol == 1));
 }
 
 mod alone {
@@ -285,11 +208,9 @@ mod alone {
             |name: &str| rig.member_status(name).expect("status")["packets"]["received"].as_u64();
         // The packet counters lag slightly behind forwarding, so poll.
         let wait_for_count = |name: &str, count: u64| {
-            Rig::wait_for(
-                &format!("{name} to count the forwarded packets"),
-                TIMEOUT,
-                || Ok((received(name) >= Some(count)).then_some(())),
-            )
+            Rig::wait_for(&format!("{name} to count the forwarded packets"), TIMEOUT, || {
+                Ok((received(name) >= Some(count)).then_some(()))
+            })
             .expect("counted");
         };
         let watch = rig.start_audit().expect("capture");
@@ -303,11 +224,7 @@ mod alone {
         // Take down the first gateway's uplink, and reroute through the second gateway.
         let link_down_at = Instant::now();
         run(&rig, "core", "ip link set m-1 down");
-        run(
-            &rig,
-            "core",
-            &format!("ip route replace {host}/32 via {second}"),
-        );
+        run(&rig, "core", &format!("ip route replace {host}/32 via {second}"));
         let converged = link_down_at.elapsed();
         let received_before = traffic.received();
         Rig::wait_for("traffic through the second gateway", TIMEOUT, || {

@@ -68,10 +68,7 @@ impl SuspendableKeyServer {
             .arg("--config")
             .arg(&node.configuration)
             .process_group(0);
-        Self {
-            process: command.spawn().expect("the program starts"),
-            offset_file,
-        }
+        Self { process: command.spawn().expect("the program starts"), offset_file }
     }
 
     fn signal(&self, signal: Signal) {

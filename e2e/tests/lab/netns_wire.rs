@@ -23,11 +23,8 @@ const PSEUDOTIME_EXCHANGE: u8 = 241;
 const RAFT_PORT: u16 = 9443;
 
 fn node_addresses(rig: &Rig, member: bool) -> BTreeSet<IpAddr> {
-    let nodes: Vec<_> = if member {
-        rig.lab.members().collect()
-    } else {
-        rig.lab.key_servers().collect()
-    };
+    let nodes: Vec<_> =
+        if member { rig.lab.members().collect() } else { rig.lab.key_servers().collect() };
     let ips = nodes.iter().map(|node| IpAddr::V4(node.addresses.ipv4));
     ips.collect()
 }
@@ -51,18 +48,13 @@ fn members_talk_directly_and_exchange_keys_with_key_servers_only() {
 
     // All 20 flows are end-to-end ESP, and each member received only the packets addressed to it.
     let esp: Vec<&CapturedPacket> = captured.iter().filter(|packet| packet.esp).collect();
-    let flows: BTreeSet<_> = esp
-        .iter()
-        .map(|packet| (packet.source, packet.destination))
-        .collect();
+    let flows: BTreeSet<_> = esp.iter().map(|packet| (packet.source, packet.destination)).collect();
     assert_eq!(flows.len(), 20, "{flows:?}");
     for node in rig.members() {
         let address = IpAddr::V4(node.addresses.ipv4);
         let packets = rig.member_status(&node.name).expect("status")["packets"].clone();
         let count = |address_of: &dyn Fn(&CapturedPacket) -> IpAddr| {
-            esp.iter()
-                .filter(|packet| address_of(packet) == address)
-                .count() as u64
+            esp.iter().filter(|packet| address_of(packet) == address).count() as u64
         };
         assert_eq!(packets["sent"], count(&|packet| packet.source));
         assert_eq!(packets["received"], count(&|packet| packet.destination));
@@ -73,12 +65,7 @@ fn members_talk_directly_and_exchange_keys_with_key_servers_only() {
     let mut kinds: BTreeMap<u8, u32> = BTreeMap::new();
     for packet in captured.iter().filter(|packet| packet.exchange.is_some()) {
         let endpoints = [packet.source, packet.destination];
-        assert!(
-            endpoints
-                .iter()
-                .any(|endpoint| key_servers.contains(endpoint)),
-            "{packet:?}"
-        );
+        assert!(endpoints.iter().any(|endpoint| key_servers.contains(endpoint)), "{packet:?}");
         assert_eq!(packet.ports, Some((848, 848)), "{packet:?}");
         *kinds.entry(packet.exchange.unwrap_or(0)).or_default() += 1;
     }
@@ -109,10 +96,7 @@ fn members_talk_directly_and_exchange_keys_with_key_servers_only() {
         .collect();
     let elections = rig.term().expect("primary") - term;
     assert!(!senders.is_empty());
-    assert!(
-        senders.len() as u64 <= 1 + elections,
-        "{elections} elections: {senders:?}"
-    );
+    assert!(senders.len() as u64 <= 1 + elections, "{elections} elections: {senders:?}");
 
     // A member's pseudotime lies between two readings from the primary, with a tolerance of one
     // second.
@@ -141,18 +125,14 @@ fn only_rekeys_and_streams_are_multicast() {
     rig.rekey_and_wait(&RekeyRequest::default()).expect("rekey");
     let captured = recording.finish().expect("capture");
     let key_servers = node_addresses(&rig, false);
-    let rekeys: Vec<&CapturedPacket> = captured
-        .iter()
-        .filter(|packet| packet.exchange == Some(REKEY_EXCHANGE))
-        .collect();
+    let rekeys: Vec<&CapturedPacket> =
+        captured.iter().filter(|packet| packet.exchange == Some(REKEY_EXCHANGE)).collect();
     assert!(!rekeys.is_empty());
     let group = IpAddr::V4(Ipv4Addr::new(239, 192, 0, 1));
     assert!(rekeys.iter().all(|packet| packet.destination == group));
     // The restarted member registered by unicast.
     let registration = captured.iter().filter(|packet| {
-        packet
-            .exchange
-            .is_some_and(|kind| REGISTRATION_EXCHANGES.contains(&kind))
+        packet.exchange.is_some_and(|kind| REGISTRATION_EXCHANGES.contains(&kind))
     });
     let mut count = 0;
     for packet in registration {
@@ -165,24 +145,12 @@ fn only_rekeys_and_streams_are_multicast() {
         .iter()
         .filter(|packet| key_servers.contains(&packet.source) && packet.tcp_payload_len > 0)
         .collect();
-    assert!(
-        tcp_packets
-            .iter()
-            .any(|packet| packet.ports.is_some_and(|(_, to)| to == RAFT_PORT))
-    );
-    assert!(
-        tcp_packets
-            .iter()
-            .all(|packet| !packet.destination.is_multicast())
-    );
+    assert!(tcp_packets.iter().any(|packet| packet.ports.is_some_and(|(_, to)| to == RAFT_PORT)));
+    assert!(tcp_packets.iter().all(|packet| !packet.destination.is_multicast()));
     let from_key_servers = captured
         .iter()
         .filter(|packet| key_servers.contains(&packet.source) && packet.destination == group);
-    assert!(
-        from_key_servers
-            .clone()
-            .all(|packet| packet.exchange == Some(REKEY_EXCHANGE))
-    );
+    assert!(from_key_servers.clone().all(|packet| packet.exchange == Some(REKEY_EXCHANGE)));
 }
 
 // GET VPN row 35
@@ -193,18 +161,8 @@ fn member_behind_nat_floats_to_port_4500_and_receives_rekeys() {
     let member = rig.lab.node("m-1").expect("node").addresses;
     let outside = "198.18.0.7";
     // Assign the NAT's public address to the core, which is the key servers' default gateway.
-    rig.run(
-        "core",
-        &[
-            "ip",
-            "address",
-            "add",
-            &format!("{outside}/32"),
-            "dev",
-            "lo",
-        ],
-    )
-    .expect("address");
+    rig.run("core", &["ip", "address", "add", &format!("{outside}/32"), "dev", "lo"])
+        .expect("address");
     let rules = format!(
         "table ip translator {{ chain out {{ type nat hook postrouting priority srcnat; ip saddr {} udp dport {{ 848, 4500 }} ip daddr 172.20.0.0/16 snat to {outside}; }}; }}",
         member.ipv4
@@ -236,22 +194,14 @@ fn member_behind_nat_floats_to_port_4500_and_receives_rekeys() {
         .filter(|packet| packet.source == own && packet.exchange == Some(39))
         .collect();
     assert!(!authentications.is_empty());
-    assert!(
-        authentications
-            .iter()
-            .all(|packet| packet.ports.is_some_and(|(_, to)| to == 4500))
-    );
+    assert!(authentications.iter().all(|packet| packet.ports.is_some_and(|(_, to)| to == 4500)));
     let outside: IpAddr = outside.parse().expect("an address");
     let pushes: Vec<&CapturedPacket> = captured
         .iter()
         .filter(|packet| packet.destination == outside && packet.exchange == Some(REKEY_EXCHANGE))
         .collect();
     assert!(!pushes.is_empty());
-    assert!(
-        pushes
-            .iter()
-            .all(|packet| packet.ports.is_some_and(|(from, _)| from == 4500))
-    );
+    assert!(pushes.iter().all(|packet| packet.ports.is_some_and(|(from, _)| from == 4500)));
 }
 
 // GET VPN row 51
@@ -291,17 +241,12 @@ mod alone {
     #[test]
     #[ignore = "needs root"]
     fn in_a_network_without_multicast_every_member_gets_a_copy_by_unicast() {
-        let rig = Rig::up(
-            &example_path("multicast-over-unicast.yaml"),
-            "wirecopy",
-            None,
-        )
-        .expect("lab");
+        let rig =
+            Rig::up(&example_path("multicast-over-unicast.yaml"), "wirecopy", None).expect("lab");
         let recording = e2e::wire::Recording::start(&rig.lab).expect("capture");
         let group = IpAddr::V4(Ipv4Addr::new(239, 1, 1, 1));
         let streams = ["m-2", "m-3"].map(|to| {
-            rig.start_multicast("m-1", to, group, 200)
-                .expect("a stream with a listener")
+            rig.start_multicast("m-1", to, group, 200).expect("a stream with a listener")
         });
         Rig::wait_for("multicast to arrive everywhere", TIMEOUT, || {
             let all = streams.iter().all(|stream| stream.received() > 200);
@@ -313,10 +258,7 @@ mod alone {
         for (stream, missed) in streams.into_iter().zip(missed) {
             let report = stream.stop().expect("traffic");
             println!("{report:?}, {missed} before it joined");
-            assert!(
-                report.lost() <= missed,
-                "{missed} missed before joining, {report:?}"
-            );
+            assert!(report.lost() <= missed, "{missed} missed before joining, {report:?}");
         }
         let captured = recording.finish().expect("capture");
         let members = node_addresses(&rig, true);
@@ -327,8 +269,7 @@ mod alone {
             assert!(copies.count() > 200, "{receiver}");
         }
         assert!(
-            esp.iter()
-                .all(|packet| members.contains(&packet.destination)),
+            esp.iter().all(|packet| members.contains(&packet.destination)),
             "an encrypted packet went to a multicast address"
         );
     }
@@ -348,10 +289,7 @@ mod alone {
         Rig::wait_for("an idle period", TIMEOUT, || {
             let primary = IpAddr::V4(rig.lab.node(&rig.primary()?.0)?.addresses.ipv4);
             let recording = e2e::wire::Recording::start(&rig.lab)?;
-            for secondary in node_addresses(&rig, false)
-                .into_iter()
-                .filter(|it| *it != primary)
-            {
+            for secondary in node_addresses(&rig, false).into_iter().filter(|it| *it != primary) {
                 Rig::wait_for("20 heartbeats", TIMEOUT, || {
                     let count =
                         recording.count(|it| is_request(it) && it.is_between(primary, secondary));
@@ -359,14 +297,8 @@ mod alone {
                 })?;
             }
             for packet in recording.finish()? {
-                ensure!(
-                    !is_request(&packet) || packet.source == primary,
-                    "{packet:?}"
-                );
-                ensure!(
-                    !is_response(&packet) || packet.destination == primary,
-                    "{packet:?}"
-                );
+                ensure!(!is_request(&packet) || packet.source == primary, "{packet:?}");
+                ensure!(!is_response(&packet) || packet.destination == primary, "{packet:?}");
             }
             Ok(Some(()))
         })

@@ -19,10 +19,7 @@ const PORT: u16 = 7000;
 fn member_accepts_every_packet_from_linux_once() {
     let resources = guide_resources().replace("keyServers: {}", "keyServers: { replicas: 1 }");
     let rig = Rig::up_from_yaml(&resources, "kernel-esp", Some(1)).expect("lab");
-    let (linux, member) = (
-        RouterHost::attach(&rig, 1),
-        rig.lab.node("m-1").expect("a member"),
-    );
+    let (linux, member) = (RouterHost::attach(&rig, 1), rig.lab.node("m-1").expect("a member"));
     let (peer, spi) = (linux.start_router(&rig, "ks-0"), current_spi(&rig));
     peer.wait_for_key(spi).expect("registered");
     let key = hex::encode(peer.key(spi).expect("the key"));
@@ -45,10 +42,8 @@ fn member_accepts_every_packet_from_linux_once() {
     }
     let [kernel_socket, member_socket] = [(&linux.namespace, remote), (&member.namespace, local)]
         .map(|(netns, to)| {
-            let socket = run_in(netns, || {
-                Ok(UdpSocket::bind(("0.0.0.0", PORT)).expect("bound"))
-            })
-            .expect("a namespace");
+            let socket = run_in(netns, || Ok(UdpSocket::bind(("0.0.0.0", PORT)).expect("bound")))
+                .expect("a namespace");
             socket.connect((to, PORT)).expect("a route");
             socket.set_read_timeout(Some(TIMEOUT)).expect("a timeout");
             socket
@@ -57,8 +52,7 @@ fn member_accepts_every_packet_from_linux_once() {
         for number in 0..count {
             let mut buffer = [0; 4];
             from.send(&number.to_be_bytes()).expect("sent");
-            to.recv(&mut buffer)
-                .unwrap_or_else(|error| panic!("datagram {number}: {error}"));
+            to.recv(&mut buffer).unwrap_or_else(|error| panic!("datagram {number}: {error}"));
             assert_eq!(u32::from_be_bytes(buffer), number);
         }
         println!("{count} of {count} datagrams arrived");
@@ -70,18 +64,11 @@ fn member_accepts_every_packet_from_linux_once() {
     transfer(&kernel_socket, &member_socket, 1);
     let (frames, _) = capture.finish().expect("captured");
     let raw = run_in(&linux.namespace, || {
-        Ok(Socket::new(
-            Domain::IPV4,
-            Type::RAW,
-            Some(i32::from(protocol::ESP).into()),
-        )
-        .expect("a socket"))
+        Ok(Socket::new(Domain::IPV4, Type::RAW, Some(i32::from(protocol::ESP).into()))
+            .expect("a socket"))
     });
     raw.expect("a namespace")
-        .send_to(
-            esp_by_spi(&frames)[&spi][0],
-            &SocketAddr::from((remote, 0)).into(),
-        )
+        .send_to(esp_by_spi(&frames)[&spi][0], &SocketAddr::from((remote, 0)).into())
         .expect("sent");
     Rig::wait_for("the replay to be dropped", TIMEOUT, || {
         Ok((rig.member_status("m-1")?["drops"]["replayed"] == 1).then_some(()))

@@ -77,8 +77,7 @@ fn loads_data_and_configuration_of_every_release() {
         for member in MEMBERS {
             rig.heal(member).expect("registered");
         }
-        rig.rekey_and_wait(&RekeyRequest::default())
-            .expect("a rekey");
+        rig.rekey_and_wait(&RekeyRequest::default()).expect("a rekey");
         assert_eq!(rig.ping_all().expect("pings"), (2, 2));
     }
 }

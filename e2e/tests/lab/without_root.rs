@@ -29,15 +29,9 @@ impl UserHome {
         for name in ["kubectl-getvpn", "keyserver", "gm-sidecar"] {
             fs::copy(binary_path(name), directory.path().join(name)).expect("copied");
         }
-        fs::copy(
-            example_path("quickstart.yaml"),
-            directory.path().join("lab.yaml"),
-        )
-        .expect("copied");
-        Self {
-            directory,
-            tun_mode,
-        }
+        fs::copy(example_path("quickstart.yaml"), directory.path().join("lab.yaml"))
+            .expect("copied");
+        Self { directory, tun_mode }
     }
 
     /// Runs a shell command as the unprivileged user, with no `sbin` directories on the PATH.
@@ -57,9 +51,7 @@ impl UserHome {
 
     /// Returns the directory that records the user's namespaces while they exist.
     fn state_dir(&self) -> PathBuf {
-        self.directory
-            .path()
-            .join(format!("getvpn-lab-{UNPRIVILEGED_UID}"))
+        self.directory.path().join(format!("getvpn-lab-{UNPRIVILEGED_UID}"))
     }
 }
 
@@ -87,19 +79,13 @@ fn a_lab_runs_in_a_user_namespace_and_leaves_nothing_behind() {
 
     // Check that the MTU matches the value in the FAQ.
     let faq = include_str!("../../../docs/faq.md");
-    assert!(
-        faq.contains("1426 for IPv4") && link.contains("mtu 1426"),
-        "{link}"
-    );
+    assert!(faq.contains("1426 for IPv4") && link.contains("mtu 1426"), "{link}");
     lab("exec m-1 -- ping -c 1 -W 10 -M do -s 1398 10.1.2.2");
 
     let capture = "kubectl-getvpn lab exec m-1 -- ping -c 20 -i 0.2 10.1.2.2 >/dev/null & \
         kubectl-getvpn lab capture --seconds 3 --write lab.pcapng -o json 2>/dev/null; wait";
     let report: serde_json::Value = serde_json::from_str(&home.run(capture).1).expect("JSON");
-    assert!(
-        report["espInUdp"].as_u64() > Some(0) && report["clearProtected"] == 0,
-        "{report}"
-    );
+    assert!(report["espInUdp"].as_u64() > Some(0) && report["clearProtected"] == 0, "{report}");
     assert!(home.directory.path().join("lab.pcapng").is_file());
     for step in ["rekey", "evict m-3", "kill ks-1", "heal", "down"] {
         lab(step);
@@ -112,10 +98,7 @@ fn a_lab_runs_in_a_user_namespace_and_leaves_nothing_behind() {
 fn the_demo_needs_no_file() {
     let home = UserHome::new("666");
     let (code, output) = home.run("mkdir empty && cd empty && kubectl-getvpn lab demo");
-    assert!(
-        code == 0 && output.contains("pings answered: 12 of 12"),
-        "{output}"
-    );
+    assert!(code == 0 && output.contains("pings answered: 12 of 12"), "{output}");
     assert!(!home.state_dir().exists());
 }
 
@@ -128,10 +111,9 @@ fn missing_tun_access_or_user_namespaces_is_reported_with_remedy() {
     let without_namespaces = format!(
         "unshare --map-user={UNPRIVILEGED_UID} --keep-caps sh -c 'echo 0 >/proc/sys/user/max_user_namespaces && {up}'"
     );
-    for (line, remedy) in [
-        (up, "sudo chmod 666 /dev/net/tun"),
-        (&without_namespaces, "user.max_user_namespaces"),
-    ] {
+    for (line, remedy) in
+        [(up, "sudo chmod 666 /dev/net/tun"), (&without_namespaces, "user.max_user_namespaces")]
+    {
         let (code, output) = home.run(line);
         assert_eq!((code, output.lines().count()), (2, 1), "{output}");
         assert!(output.contains(remedy), "{output}");

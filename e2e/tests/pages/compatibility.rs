@@ -21,10 +21,8 @@ const REFERENCE_PAGES: [(&str, &str); 7] = [
 /// Returns the root of this repository, or of the release sources in `GETVPN_RELEASE_SOURCES` when
 /// a release is being recorded.
 fn source_root() -> PathBuf {
-    std::env::var_os("GETVPN_RELEASE_SOURCES").map_or_else(
-        || Path::new(env!("CARGO_MANIFEST_DIR")).join(".."),
-        PathBuf::from,
-    )
+    std::env::var_os("GETVPN_RELEASE_SOURCES")
+        .map_or_else(|| Path::new(env!("CARGO_MANIFEST_DIR")).join(".."), PathBuf::from)
 }
 
 /// Adds the names in the first column of a page's tables to `interface`. An option is prefixed with
@@ -44,9 +42,7 @@ fn add_names(interface: &mut Interface, kind: &str, page: &str) {
             continue;
         };
         // Placeholders such as `<FILE>` are not names.
-        for name in cell
-            .split([' ', ','])
-            .filter(|word| kind != "option" || word.starts_with('-'))
+        for name in cell.split([' ', ',']).filter(|word| kind != "option" || word.starts_with('-'))
         {
             interface.add(format!("{prefix}{kind} {name}"));
             // The plugin's own options apply to all its commands.
@@ -80,13 +76,9 @@ fn no_chart_value_field_option_metric_or_message_code_of_a_release_is_removed() 
     for file in fs::read_dir(source_root().join("crds/generated")).expect("definitions") {
         let text = fs::read_to_string(file.expect("an entry").path()).expect("a definition");
         let definition: Value = serde_saphyr::from_str(&text).expect("YAML");
-        let kind = definition["spec"]["names"]["kind"]
-            .as_str()
-            .expect("a kind");
+        let kind = definition["spec"]["names"]["kind"].as_str().expect("a kind");
         let schema = &definition["spec"]["versions"][0]["schema"]["openAPIV3Schema"];
         add_fields(&mut interface, kind, schema);
     }
-    interface
-        .check("reference.txt")
-        .unwrap_or_else(|error| panic!("{error:#}"));
+    interface.check("reference.txt").unwrap_or_else(|error| panic!("{error:#}"));
 }

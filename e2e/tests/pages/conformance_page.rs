@@ -25,10 +25,7 @@ fn table_rows<'page>(page: &'page str, heading: &str) -> Vec<Vec<&'page str>> {
         if let Some(found) = line.strip_prefix("## ") {
             in_section = found == heading;
         }
-        let Some(cells) = line
-            .strip_prefix("| ")
-            .and_then(|line| line.strip_suffix(" |"))
-        else {
+        let Some(cells) = line.strip_prefix("| ").and_then(|line| line.strip_suffix(" |")) else {
             continue;
         };
         let cells: Vec<_> = cells.split(" | ").collect();
@@ -60,9 +57,7 @@ fn has_test(source: &str, name: &str) -> bool {
     let declaration = format!("fn {name}(");
     let lines: Vec<&str> = source.lines().map(str::trim).collect();
     lines.iter().enumerate().any(|(index, line)| {
-        line.strip_prefix("async ")
-            .unwrap_or(line)
-            .starts_with(&declaration)
+        line.strip_prefix("async ").unwrap_or(line).starts_with(&declaration)
             && lines[..index]
                 .iter()
                 .rev()
@@ -76,33 +71,24 @@ fn every_named_test_exists() {
     let page = page();
     let mut sources = BTreeMap::new();
     let mut missing = Vec::new();
-    for (heading, columns) in [
-        ("Requirements", 4),
-        ("Private extensions", 2),
-        ("Deliberately unsupported", 3),
-    ] {
+    for (heading, columns) in
+        [("Requirements", 4), ("Private extensions", 2), ("Deliberately unsupported", 3)]
+    {
         let table = table_rows(&page, heading);
         assert!(!table.is_empty(), "no rows under '{heading}'");
         for row in table {
             assert_eq!(row.len(), columns, "cells of {row:?}");
-            for (file, name) in row
-                .last()
-                .map(|cell| parse_test_references(cell))
-                .unwrap_or_default()
+            for (file, name) in
+                row.last().map(|cell| parse_test_references(cell)).unwrap_or_default()
             {
-                let source = sources
-                    .entry(file)
-                    .or_insert_with(|| read(file).unwrap_or_default());
+                let source = sources.entry(file).or_insert_with(|| read(file).unwrap_or_default());
                 if !has_test(source, name) {
                     missing.push(format!("{file} :: {name}"));
                 }
             }
         }
     }
-    assert!(
-        missing.is_empty(),
-        "{CONFORMANCE_PAGE} names tests that do not exist: {missing:#?}"
-    );
+    assert!(missing.is_empty(), "{CONFORMANCE_PAGE} names tests that do not exist: {missing:#?}");
 }
 
 #[test]
@@ -111,16 +97,10 @@ fn summary_line_matches_requirements_table() {
     let table = table_rows(&page, "Requirements");
     let shown = table
         .iter()
-        .filter(|row| {
-            row.last()
-                .is_some_and(|cell| !parse_test_references(cell).is_empty())
-        })
+        .filter(|row| row.last().is_some_and(|cell| !parse_test_references(cell).is_empty()))
         .count();
-    let expected = format!(
-        "{} requirements, {shown} shown, {} not yet.",
-        table.len(),
-        table.len() - shown
-    );
+    let expected =
+        format!("{} requirements, {shown} shown, {} not yet.", table.len(), table.len() - shown);
     let counts = page.lines().last().unwrap_or_default();
     assert_eq!(counts, expected, "the last line of {CONFORMANCE_PAGE}");
 }

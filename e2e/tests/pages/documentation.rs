@@ -10,23 +10,14 @@ use e2e::manual::code_blocks;
 use e2e_exposition as exposition;
 
 fn repo_root() -> PathBuf {
-    Path::new(env!("CARGO_MANIFEST_DIR"))
-        .join("..")
-        .canonicalize()
-        .expect("the repository")
+    Path::new(env!("CARGO_MANIFEST_DIR")).join("..").canonicalize().expect("the repository")
 }
 
 /// Returns the path and text of every Markdown file that Git does not ignore.
 fn markdown_pages() -> Vec<(PathBuf, String)> {
     let listed = Program::new("git")
         .current_dir(repo_root())
-        .args([
-            "ls-files",
-            "--cached",
-            "--others",
-            "--exclude-standard",
-            "*.md",
-        ])
+        .args(["ls-files", "--cached", "--others", "--exclude-standard", "*.md"])
         .output()
         .expect("git");
     let listed = String::from_utf8(listed.stdout).expect("names");
@@ -45,10 +36,7 @@ fn markdown_pages() -> Vec<(PathBuf, String)> {
 
 /// Formats `path` relative to the repository root.
 fn relative_path(path: &Path) -> String {
-    path.strip_prefix(repo_root())
-        .unwrap_or(path)
-        .display()
-        .to_string()
+    path.strip_prefix(repo_root()).unwrap_or(path).display().to_string()
 }
 
 /// Returns Markdown text without its code blocks and inline code.
@@ -125,10 +113,8 @@ fn all_relative_links_resolve() {
 fn summary_lists_every_book_page() {
     let docs = repo_root().join("docs");
     let summary = fs::read_to_string(docs.join("SUMMARY.md")).expect("the list");
-    let listed_pages: BTreeSet<PathBuf> = links(&summary)
-        .into_iter()
-        .map(|link| docs.join(link))
-        .collect();
+    let listed_pages: BTreeSet<PathBuf> =
+        links(&summary).into_iter().map(|link| docs.join(link)).collect();
     for page in &listed_pages {
         assert!(page.is_file(), "{} does not exist", relative_path(page));
     }
@@ -196,13 +182,7 @@ fn commands_in_pages_are_accepted() {
     let mut checked = 0;
     for (path, text) in markdown_pages() {
         let typed = |(line, block): (usize, String)| {
-            (
-                line,
-                block
-                    .split_inclusive('\n')
-                    .filter(|it| it.starts_with("$ "))
-                    .collect(),
-            )
+            (line, block.split_inclusive('\n').filter(|it| it.starts_with("$ ")).collect())
         };
         let consoles = code_blocks(&text, "console").into_iter().map(typed);
         for (line, block) in code_blocks(&text, "sh").into_iter().chain(consoles) {
@@ -218,10 +198,7 @@ fn commands_in_pages_are_accepted() {
                     accepted,
                     "{}:{line}: {command_line}: {}",
                     relative_path(&path),
-                    parsed
-                        .err()
-                        .map(|error| error.to_string())
-                        .unwrap_or_default()
+                    parsed.err().map(|error| error.to_string()).unwrap_or_default()
                 );
             }
         }
@@ -232,11 +209,7 @@ fn commands_in_pages_are_accepted() {
 #[test]
 #[ignore = "needs git"]
 fn metrics_in_pages_are_exported() {
-    let all = [
-        exposition::key_server(),
-        exposition::member(),
-        exposition::operator(),
-    ];
+    let all = [exposition::key_server(), exposition::member(), exposition::operator()];
     let exported: BTreeSet<String> = all
         .into_iter()
         .flat_map(|metrics| metrics.expect("metrics"))
@@ -316,11 +289,9 @@ const CISCO_EVENT_NAMES: &[&str] = &[
 fn messages_page_lists_every_message_code_and_cisco_event() {
     let page = repo_root().join("docs/reference/messages.md");
     let page = fs::read_to_string(page).expect("the page of events");
-    for messages in [
-        keyserver::messages::ALL,
-        gm_sidecar_member::messages::ALL,
-        operator::messages::ALL,
-    ] {
+    for messages in
+        [keyserver::messages::ALL, gm_sidecar_member::messages::ALL, operator::messages::ALL]
+    {
         let codes: BTreeSet<&str> = messages.iter().map(|message| message.code).collect();
         assert_eq!(codes.len(), messages.len(), "two messages share a code");
         for message in messages {

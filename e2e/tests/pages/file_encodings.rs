@@ -19,10 +19,7 @@ fn encoding_variants(text: &str) -> [(&'static str, Vec<u8>); 6] {
         ("Latin-1", latin.collect()),
         ("UTF-16", utf16(text, u16::to_le_bytes)),
         ("UTF-16 with BOM", utf16(&with_bom, u16::to_le_bytes)),
-        (
-            "big-endian UTF-16 with BOM",
-            utf16(&with_bom, u16::to_be_bytes),
-        ),
+        ("big-endian UTF-16 with BOM", utf16(&with_bom, u16::to_be_bytes)),
         ("UTF-8 with BOM", with_bom.into_bytes()),
     ]
 }
@@ -62,19 +59,13 @@ struct Sample {
 
 fn load_resources(file: &Path) -> Result<String, String> {
     let found = ValidatedManifests::load(&[file.to_owned()]).map_err(|error| error.to_string())?;
-    Ok(format!(
-        "{:?} {:?} {:?}",
-        found.groups, found.security_associations, found.members
-    ))
+    Ok(format!("{:?} {:?} {:?}", found.groups, found.security_associations, found.members))
 }
 
 fn load_router_config(file: &Path) -> Result<String, String> {
     let bytes = std::fs::read(file).map_err(|error| error.to_string())?;
     let text = runtime::text::decode_lenient(&bytes);
-    let source = cisco_ios::IosConfigFile {
-        name: "router",
-        text: &text,
-    };
+    let source = cisco_ios::IosConfigFile { name: "router", text: &text };
     Ok(cisco_ios::convert(&[source]).to_yaml())
 }
 
@@ -103,11 +94,8 @@ const MEMBER_CONFIG: &str = "# Köln\nname: edge\ninterfaces: [eth0]\nidentity: 
 fn write_samples(directory: &Path) -> Vec<Sample> {
     let ca = Ca::for_lab("authority").expect("a CA");
     let subject = Subject::in_lab("own", &["ks-0", "ks.example", "edge.example", "127.0.0.1"]);
-    let issued = ca.issue_to_files(
-        &subject,
-        &directory.join("own.pem"),
-        &directory.join("own.key"),
-    );
+    let issued =
+        ca.issue_to_files(&subject, &directory.join("own.pem"), &directory.join("own.key"));
     issued.expect("a certificate");
     let key = "0c".repeat(32);
     for (name, text) in [
@@ -155,11 +143,7 @@ fn write_samples(directory: &Path) -> Vec<Sample> {
 fn files_parse_identically_in_every_encoding_line_ending_and_syntax() {
     let directory = tempfile::tempdir().expect("a directory");
     for sample in write_samples(directory.path()) {
-        let Sample {
-            file,
-            entry_file,
-            load,
-        } = &sample;
+        let Sample { file, entry_file, load } = &sample;
         let text = std::fs::read_to_string(file).expect("written");
         let expected =
             load(entry_file).unwrap_or_else(|error| panic!("{}: {error}", file.display()));

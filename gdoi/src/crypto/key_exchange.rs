@@ -48,10 +48,7 @@ impl KeyExchange {
         Ok(match group {
             KeyExchangeGroup::Modp2048 => {
                 let private = PrivateExponent::new(entropy);
-                Self {
-                    public: private.public_value(),
-                    private: EphemeralKey::Modp(private),
-                }
+                Self { public: private.public_value(), private: EphemeralKey::Modp(private) }
             }
             KeyExchangeGroup::P256 => {
                 let private =

@@ -44,10 +44,7 @@ pub struct SignatureFormat {
 
 impl Default for SignatureFormat {
     fn default() -> Self {
-        Self {
-            hash: HashAlgorithm::Sha256,
-            encoding: DigestEncoding::DigestInfo,
-        }
+        Self { hash: HashAlgorithm::Sha256, encoding: DigestEncoding::DigestInfo }
     }
 }
 
@@ -60,17 +57,13 @@ impl SignatureFormat {
             (DigestEncoding::DigestInfo, HashAlgorithm::Sha1) => &SHA1_DIGEST_INFO_PREFIX,
             (DigestEncoding::DigestInfo, HashAlgorithm::Sha256) => &SHA256_DIGEST_INFO_PREFIX,
         };
-        Pkcs1v15Sign {
-            hash_len: Some(self.hash.digest_len()),
-            prefix: prefix.into(),
-        }
+        Pkcs1v15Sign { hash_len: Some(self.hash.digest_len()), prefix: prefix.into() }
     }
 }
 
 /// DER-encoded DigestInfo prefix that precedes the hash (RFC 8017 §9.2, note 1).
-const SHA1_DIGEST_INFO_PREFIX: [u8; 15] = [
-    0x30, 0x21, 0x30, 0x09, 0x06, 0x05, 0x2b, 0x0e, 0x03, 0x02, 0x1a, 0x05, 0x00, 0x04, 0x14,
-];
+const SHA1_DIGEST_INFO_PREFIX: [u8; 15] =
+    [0x30, 0x21, 0x30, 0x09, 0x06, 0x05, 0x2b, 0x0e, 0x03, 0x02, 0x1a, 0x05, 0x00, 0x04, 0x14];
 const SHA256_DIGEST_INFO_PREFIX: [u8; 19] = [
     0x30, 0x31, 0x30, 0x0d, 0x06, 0x09, 0x60, 0x86, 0x48, 0x01, 0x65, 0x03, 0x04, 0x02, 0x01, 0x05,
     0x00, 0x04, 0x20,
@@ -142,11 +135,7 @@ impl SigningKey {
     ) -> Result<Vec<u8>, SignatureError> {
         let hash = self.format.hash.digest(parts);
         self.key
-            .sign_with_rng(
-                &mut RngAdapter(entropy),
-                self.format.padding_scheme(),
-                hash.as_ref(),
-            )
+            .sign_with_rng(&mut RngAdapter(entropy), self.format.padding_scheme(), hash.as_ref())
             .map_err(|_| SignatureError::Signing)
     }
 
@@ -158,20 +147,13 @@ impl SigningKey {
         entropy: &mut dyn Entropy,
     ) -> Result<Vec<u8>, SignatureError> {
         self.key
-            .sign_with_rng(
-                &mut RngAdapter(entropy),
-                bare_hash_padding_scheme(),
-                auth_hash,
-            )
+            .sign_with_rng(&mut RngAdapter(entropy), bare_hash_padding_scheme(), auth_hash)
             .map_err(|_| SignatureError::Signing)
     }
 }
 
 fn bare_hash_padding_scheme() -> Pkcs1v15Sign {
-    Pkcs1v15Sign {
-        hash_len: None,
-        prefix: Box::default(),
-    }
+    Pkcs1v15Sign { hash_len: None, prefix: Box::default() }
 }
 
 /// Adapter from the caller's entropy source to the RNG traits of the `rsa` crate.
@@ -229,19 +211,15 @@ impl VerifyingKey {
 
     /// Returns whether `signature` is a valid signature over HASH_I or HASH_R.
     pub(crate) fn verify_auth_hash(&self, auth_hash: &[u8], signature: &[u8]) -> bool {
-        self.0
-            .verify(bare_hash_padding_scheme(), auth_hash, signature)
-            .is_ok()
+        self.0.verify(bare_hash_padding_scheme(), auth_hash, signature).is_ok()
     }
 
     /// Returns whether `signature` is valid for the concatenation of `parts`.
     pub fn verify(&self, hash: HashAlgorithm, parts: &[&[u8]], signature: &[u8]) -> bool {
         let digest = hash.digest(parts);
-        [DigestEncoding::DigestInfo, DigestEncoding::BareHash]
-            .into_iter()
-            .any(|encoding| {
-                let padding = SignatureFormat { hash, encoding }.padding_scheme();
-                self.0.verify(padding, digest.as_ref(), signature).is_ok()
-            })
+        [DigestEncoding::DigestInfo, DigestEncoding::BareHash].into_iter().any(|encoding| {
+            let padding = SignatureFormat { hash, encoding }.padding_scheme();
+            self.0.verify(padding, digest.as_ref(), signature).is_ok()
+        })
     }
 }

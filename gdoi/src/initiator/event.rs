@@ -68,7 +68,5 @@ fn likely_timeout_causes(exchange: ExchangeType, message: u8) -> &'static str {
 }
 
 fn format_error_notify(notified: Option<NotifyType>) -> String {
-    notified.map_or_else(String::new, |notified| {
-        format!("; received notification {notified}")
-    })
+    notified.map_or_else(String::new, |notified| format!("; received notification {notified}"))
 }

@@ -63,9 +63,7 @@ impl Initiator {
             phase1::push_vendor_ids(&mut chain, self.config.nat_traversal_port.is_some())?;
             self.unencrypted_header().build_unencrypted_message(&chain)
         });
-        self.state = State::MainMode(MainModeState::Proposal {
-            offer: body.as_bytes().to_vec(),
-        });
+        self.state = State::MainMode(MainModeState::Proposal { offer: body.as_bytes().to_vec() });
         self.send_request(cx, EXCHANGE_TYPE, 1, message);
     }
 
@@ -135,9 +133,7 @@ impl Initiator {
             return None;
         }
         let payloads = parse_unencrypted_payloads(header, message).ok()?;
-        let payload = payloads
-            .find_exactly_one(PayloadType::SECURITY_ASSOCIATION)
-            .ok()?;
+        let payload = payloads.find_exactly_one(PayloadType::SECURITY_ASSOCIATION).ok()?;
         let response = Phase1Offer::parse(&payload).ok()?;
         let (proposal, _) =
             phase1::select_proposal(&response, &self.config.proposals, self.config.auth_method())?;
@@ -190,10 +186,7 @@ impl Initiator {
         message: &[u8],
     ) -> Option<(AuthState, nat::NatDetection)> {
         let payloads = parse_unencrypted_payloads(header, message).ok()?;
-        let public = payloads
-            .find_exactly_one(PayloadType::KEY_EXCHANGE)
-            .ok()?
-            .body();
+        let public = payloads.find_exactly_one(PayloadType::KEY_EXCHANGE).ok()?.body();
         let nonce = phase1::parse_nonce(&payloads).ok()?;
         let key_exchange = &ke_state.key_exchange;
         let shared = key_exchange.compute_shared_secret(public).ok()?;
@@ -211,12 +204,7 @@ impl Initiator {
             &transcript,
         )?;
         let iv = keys.derive_main_mode_iv(&transcript);
-        let auth_state = AuthState {
-            proposal: ke_state.proposal,
-            keys,
-            transcript,
-            iv,
-        };
+        let auth_state = AuthState { proposal: ke_state.proposal, keys, transcript, iv };
         let discovery = ke_state.discovery.as_ref();
         let nat = discovery.map(|it| it.detect_nat(&payloads));
         Some((auth_state, nat.unwrap_or_default()))
@@ -246,8 +234,7 @@ impl Initiator {
             Some(credentials) => credentials
                 .build_auth_payloads(keys, Role::Initiator, transcript, cx.entropy)
                 .and_then(|chain| {
-                    keys.protection
-                        .encrypt_message(EXCHANGE_TYPE, 0, auth_state.iv, &chain)
+                    keys.protection.encrypt_message(EXCHANGE_TYPE, 0, auth_state.iv, &chain)
                 }),
         };
         let message = message.map(|(message, iv)| {

@@ -96,11 +96,7 @@ impl PullExchange {
     /// Parses the policy response (GROUPKEY-PULL message 2). Stores the policy and the key server's
     /// nonce.
     fn process_policy_response(&mut self, payloads: &Payloads<'_>) -> Result<(), WireError> {
-        let allowed = [
-            PayloadType::HASH,
-            PayloadType::NONCE,
-            PayloadType::SECURITY_ASSOCIATION,
-        ];
+        let allowed = [PayloadType::HASH, PayloadType::NONCE, PayloadType::SECURITY_ASSOCIATION];
         payloads.check_allowed_payload_types(&allowed, "HASH, nonce or SA")?;
         let nonce = phase1::parse_nonce(payloads)?;
         self.policy =
@@ -116,11 +112,7 @@ impl PullExchange {
         &self,
         payloads: &Payloads<'_>,
     ) -> Result<(Option<u32>, KeyDownload), WireError> {
-        let allowed = [
-            PayloadType::HASH,
-            PayloadType::SEQUENCE_NUMBER,
-            PayloadType::KEY_DOWNLOAD,
-        ];
+        let allowed = [PayloadType::HASH, PayloadType::SEQUENCE_NUMBER, PayloadType::KEY_DOWNLOAD];
         payloads.check_allowed_payload_types(&allowed, "HASH, SEQ or KD")?;
         let kek = self.policy.kek.as_ref();
         let sequence = kek.map(|_| payloads.sequence_number()).transpose()?;
@@ -158,12 +150,7 @@ impl Initiator {
             policy: GroupPolicy::default(),
         });
         let message = pull.build_policy_request(&sa.phase1.protection, nonce);
-        self.send_request(
-            &mut ExchangeContext { now, entropy },
-            EXCHANGE_TYPE,
-            1,
-            message,
-        );
+        self.send_request(&mut ExchangeContext { now, entropy }, EXCHANGE_TYPE, 1, message);
         true
     }
 
@@ -179,20 +166,13 @@ impl Initiator {
             return false;
         };
         let EstablishedSa { phase1, pull, .. } = &mut **sa;
-        let Some(pull) = pull
-            .as_mut()
-            .filter(|pull| pull.state == PullState::PolicyReceived)
+        let Some(pull) = pull.as_mut().filter(|pull| pull.state == PullState::PolicyReceived)
         else {
             return false;
         };
         pull.state = PullState::AwaitingKeys;
         let message = pull.build_key_request(&phase1.protection, sender_ids);
-        self.send_request(
-            &mut ExchangeContext { now, entropy },
-            EXCHANGE_TYPE,
-            3,
-            message,
-        );
+        self.send_request(&mut ExchangeContext { now, entropy }, EXCHANGE_TYPE, 3, message);
         true
     }
 

@@ -47,12 +47,7 @@ impl Phase1Sa {
     pub(crate) fn new(protection: MessageProtection, last_block: Iv, peer: Identification) -> Self {
         // Mark message ID 0 as used, because main mode already used it.
         let message_ids = BTreeSet::from([0]);
-        Self {
-            protection,
-            last_block,
-            peer,
-            message_ids,
-        }
+        Self { protection, last_block, peer, message_ids }
     }
 
     /// Allocates the message ID and IV for a locally initiated exchange.
@@ -63,11 +58,7 @@ impl Phase1Sa {
         while !self.message_ids.insert(message_id) {
             message_id = message_id.wrapping_add(1);
         }
-        (
-            message_id,
-            self.protection
-                .derive_exchange_iv(self.last_block, message_id),
-        )
+        (message_id, self.protection.derive_exchange_iv(self.last_block, message_id))
     }
 
     /// Returns whether the SA has exceeded its limit on the number of exchanges.
@@ -86,9 +77,7 @@ impl Phase1Sa {
         if self.message_ids.contains(&message_id) || self.is_exchange_limit_exceeded() {
             return None;
         }
-        let iv = self
-            .protection
-            .derive_exchange_iv(self.last_block, message_id);
+        let iv = self.protection.derive_exchange_iv(self.last_block, message_id);
         let decrypted = self.protection.decrypt_message(header, iv, datagram)?;
         self.protection.verify_hash(message_id, &[], &decrypted)?;
         self.message_ids.insert(message_id);
@@ -117,10 +106,7 @@ impl Phase1Sa {
                 if request.notify_type != NotifyType::ARE_YOU_THERE {
                     return Some(InformationalMessage::Notify(request.notify_type));
                 }
-                let response = Notification {
-                    notify_type: NotifyType::I_AM_HERE,
-                    ..request
-                };
+                let response = Notification { notify_type: NotifyType::I_AM_HERE, ..request };
                 return self
                     .encrypt_notification(&response, entropy)
                     .ok()
@@ -137,9 +123,7 @@ impl Phase1Sa {
     ) -> Result<Vec<u8>, WriteError> {
         let (message_id, iv) = self.begin_exchange(entropy);
         let exchange = ExchangeType::INFORMATIONAL;
-        let sealed = self
-            .protection
-            .hash_and_encrypt(exchange, message_id, iv, &[], content);
+        let sealed = self.protection.hash_and_encrypt(exchange, message_id, iv, &[], content);
         sealed.map(|(datagram, _)| datagram)
     }
 
@@ -160,9 +144,7 @@ impl Phase1Sa {
         entropy: &mut dyn Entropy,
     ) -> Result<Vec<u8>, WriteError> {
         let mut chain = PayloadChain::new();
-        chain.push(PayloadType::NOTIFICATION, |writer| {
-            notification.write(writer)
-        })?;
+        chain.push(PayloadType::NOTIFICATION, |writer| notification.write(writer))?;
         self.encrypt_informational(&chain, entropy)
     }
 
@@ -213,11 +195,8 @@ mod tests {
     #[test]
     fn dpd_ignores_forged_and_replayed_requests() {
         let (mut local, mut remote) = (test_sa(), test_sa());
-        let request = local.build_notify(
-            NotifyType::ARE_YOU_THERE,
-            &[0, 0, 0, 7],
-            &mut constant_entropy(1),
-        );
+        let request =
+            local.build_notify(NotifyType::ARE_YOU_THERE, &[0, 0, 0, 7], &mut constant_entropy(1));
         let request = request.expect("fits");
         for offset in [20, 28, request.len() - 1] {
             let mut forged = request.clone();
@@ -230,11 +209,7 @@ mod tests {
         };
         let ack = InformationalMessage::Notify(NotifyType::I_AM_HERE);
         assert_eq!(receive(&mut local, &response), Some(ack));
-        assert_eq!(
-            receive(&mut remote, &request),
-            None,
-            "a replayed request must be ignored"
-        );
+        assert_eq!(receive(&mut remote, &request), None, "a replayed request must be ignored");
     }
 
     #[test]

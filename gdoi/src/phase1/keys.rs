@@ -54,10 +54,7 @@ pub(super) fn derive_keys_from_skeyid(
     let skeyid_d = step(&[], 0);
     let authentication = step(skeyid_d.as_bytes(), 1);
     let encryption = step(authentication.as_bytes(), 2);
-    DerivedKeys {
-        authentication,
-        encryption,
-    }
+    DerivedKeys { authentication, encryption }
 }
 
 /// Derives a cipher key of `length` bytes from SKEYID_e (the `encryption` argument). Truncates or
@@ -119,14 +116,7 @@ impl Phase1Keys {
             Role::Responder => ((server, cookies.responder), (member, cookies.initiator)),
         };
         let offer = &transcript.offer;
-        let parts: [&[u8]; 6] = [
-            sender.0,
-            receiver.0,
-            &sender.1.0,
-            &receiver.1.0,
-            offer,
-            identity,
-        ];
+        let parts: [&[u8]; 6] = [sender.0, receiver.0, &sender.1.0, &receiver.1.0, offer, identity];
         self.protection.hash.hmac(self.skeyid.as_bytes(), &parts)
     }
 

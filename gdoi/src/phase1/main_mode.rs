@@ -18,18 +18,11 @@ pub(crate) fn parse_unencrypted_payloads<'a>(
 ) -> Result<Payloads<'a>, WireError> {
     if header.is_encrypted() {
         let field = FieldLocation::new("flags", 19);
-        return Err(field
-            .invalid_value_error("without encryption", header.flags)
-            .into());
+        return Err(field.invalid_value_error("without encryption", header.flags).into());
     }
     let bytes = message.get(HEADER_LENGTH..).unwrap_or_default();
     let next = header.next_payload;
-    Ok(Payloads::parse(
-        next,
-        bytes,
-        HEADER_LENGTH,
-        TrailingBytes::Forbidden,
-    )?)
+    Ok(Payloads::parse(next, bytes, HEADER_LENGTH, TrailingBytes::Forbidden)?)
 }
 
 /// Builds the KE, nonce and NAT-D payloads of main mode message 3 or 4.
@@ -61,8 +54,7 @@ pub(crate) fn build_psk_auth(
     let mut chain = PayloadChain::new();
     chain.push_bytes(PayloadType::IDENTIFICATION, &identity)?;
     chain.push_bytes(PayloadType::HASH, auth_hash.as_bytes())?;
-    keys.protection
-        .encrypt_message(ExchangeType::MAIN_MODE, 0, iv, &chain)
+    keys.protection.encrypt_message(ExchangeType::MAIN_MODE, 0, iv, &chain)
 }
 
 /// Verifies pre-shared key authentication in main mode message 5 or 6. `role` is the sender's role.
@@ -83,10 +75,7 @@ pub(crate) fn verify_psk_auth(
     let payloads = decrypted.parse_payloads()?;
     let identity = payloads.find_exactly_one(PayloadType::IDENTIFICATION)?;
     let hash = payloads.find_exactly_one(PayloadType::HASH)?;
-    if !keys
-        .compute_auth_hash(role, transcript, identity.body())
-        .constant_time_eq(hash.body())
-    {
+    if !keys.compute_auth_hash(role, transcript, identity.body()).constant_time_eq(hash.body()) {
         return Ok(None);
     }
     Ok(Some((payloads.parse_id_payload()?, decrypted.next_iv)))

@@ -38,11 +38,7 @@ impl NatDiscovery {
             IpAddr::V4(address) => address.octets().to_vec(),
             IpAddr::V6(address) => address.octets().to_vec(),
         };
-        let parts: [&[u8]; 3] = [
-            &self.cookies.spi().0,
-            &address,
-            &endpoint.port().to_be_bytes(),
-        ];
+        let parts: [&[u8]; 3] = [&self.cookies.spi().0, &address, &endpoint.port().to_be_bytes()];
         self.hash.digest(&parts).as_ref().to_vec()
     }
 
@@ -56,9 +52,7 @@ impl NatDiscovery {
     /// seen locally. A multihomed peer can send several source hashes. Reports no NAT if there are
     /// no NAT-D payloads.
     pub(crate) fn detect_nat(&self, payloads: &Payloads<'_>) -> NatDetection {
-        let mut digests = payloads
-            .bodies_of_type(PayloadType::NAT_DISCOVERY)
-            .peekable();
+        let mut digests = payloads.bodies_of_type(PayloadType::NAT_DISCOVERY).peekable();
         let (Some(local_digest), Some(_)) = (digests.next(), digests.peek()) else {
             return NatDetection::default();
         };

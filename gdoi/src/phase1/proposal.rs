@@ -28,20 +28,13 @@ const ATTR_DH_GROUP: EnumAttribute<KeyExchangeGroup> = EnumAttribute::new(
     4,
     "group",
     "14 (MODP-2048) or 19 (P-256)",
-    &[
-        (14, KeyExchangeGroup::Modp2048),
-        (19, KeyExchangeGroup::P256),
-    ],
+    &[(14, KeyExchangeGroup::Modp2048), (19, KeyExchangeGroup::P256)],
 );
 const ATTR_LIFE_TYPE: u16 = 11;
 const LIFE_TYPE_SECONDS: u16 = 1;
 const ATTR_LIFE_DURATION: u16 = 12;
-const ATTR_KEY_LENGTH: EnumAttribute<AesKeyLength> = EnumAttribute::new(
-    14,
-    "key length",
-    "128 or 256",
-    AesKeyLength::VARIANTS_BY_KEY_BITS,
-);
+const ATTR_KEY_LENGTH: EnumAttribute<AesKeyLength> =
+    EnumAttribute::new(14, "key length", "128 or 256", AesKeyLength::VARIANTS_BY_KEY_BITS);
 
 /// Phase 1 authentication method, which applies to both peers.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -86,11 +79,7 @@ impl Proposal {
         hash: HashAlgorithm,
         group: KeyExchangeGroup,
     ) -> Self {
-        Self {
-            key_length,
-            hash,
-            group,
-        }
+        Self { key_length, hash, group }
     }
 
     /// Parses the body of a Transform payload.
@@ -100,12 +89,7 @@ impl Proposal {
     fn parse(transform: &[u8]) -> Result<(Self, AuthMethod), ParseError> {
         let mut reader = Reader::new(transform);
         reader.read_u8("transform number")?;
-        expect_u8(
-            &mut reader,
-            "transform ID",
-            TRANSFORM_ID_KEY_IKE,
-            "1 (KEY_IKE)",
-        )?;
+        expect_u8(&mut reader, "transform ID", TRANSFORM_ID_KEY_IKE, "1 (KEY_IKE)")?;
         reader.take("transform reserved", 2)?;
         let attributes = Attributes::parse(&mut reader)?;
         ATTR_ENCRYPTION_ALGORITHM.decode_required(&attributes)?;
@@ -173,20 +157,18 @@ pub(crate) fn select_proposal(
 ) -> Option<(Proposal, Phase1Offer)> {
     accepted.iter().find_map(|candidate| {
         let proposals = offer.proposals.iter();
-        proposals
-            .filter(|proposal| proposal.protocol == PROTOCOL_ISAKMP)
-            .find_map(|proposal| {
-                let mut transforms = proposal.transforms.iter();
-                let transform =
-                    transforms.find(|it| Proposal::parse(it) == Ok((*candidate, method)))?;
-                let response = Phase1Offer {
-                    proposals: vec![Phase1Proposal {
-                        transforms: vec![transform.clone()],
-                        ..proposal.clone()
-                    }],
-                    ..offer.clone()
-                };
-                Some((*candidate, response))
-            })
+        proposals.filter(|proposal| proposal.protocol == PROTOCOL_ISAKMP).find_map(|proposal| {
+            let mut transforms = proposal.transforms.iter();
+            let transform =
+                transforms.find(|it| Proposal::parse(it) == Ok((*candidate, method)))?;
+            let response = Phase1Offer {
+                proposals: vec![Phase1Proposal {
+                    transforms: vec![transform.clone()],
+                    ..proposal.clone()
+                }],
+                ..offer.clone()
+            };
+            Some((*candidate, response))
+        })
     })
 }

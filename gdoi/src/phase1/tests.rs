@@ -54,10 +54,7 @@ impl TestVectors {
 fn cookies(bytes: &[u8]) -> Cookies {
     let (initiator, responder) = bytes.split_at(8);
     let half = |bytes: &[u8]| IkeSpi(bytes.try_into().expect("8 bytes"));
-    Cookies {
-        initiator: half(initiator),
-        responder: half(responder),
-    }
+    Cookies { initiator: half(initiator), responder: half(responder) }
 }
 
 #[test]
@@ -70,10 +67,7 @@ fn key_derivation_matches_test_vectors() {
         mod_pow_2048_bit_exponent(base.map(|base| values.get(base)), &exponent)
     };
     let public = power(None, "private value of the member");
-    let shared = power(
-        Some("public value of the key server"),
-        "private value of the member",
-    );
+    let shared = power(Some("public value of the key server"), "private value of the member");
     values.assert_next("public value of the member", public.as_bytes());
     values.assert_next("shared secret", shared.as_bytes());
 
@@ -89,10 +83,7 @@ fn key_derivation_matches_test_vectors() {
     };
     let pre_shared_key = Secret::from_slice(values.get("pre-shared key"));
     let identity = values.get("identity").to_vec();
-    for (name, hash) in [
-        ("sha256", HashAlgorithm::Sha256),
-        ("sha1", HashAlgorithm::Sha1),
-    ] {
+    for (name, hash) in [("sha256", HashAlgorithm::Sha256), ("sha1", HashAlgorithm::Sha1)] {
         let mut expect =
             |label: &str, found: &[u8]| values.assert_next(&format!("{name} {label}"), found);
         let skeyid = keys::derive_psk_skeyid(hash, pre_shared_key.as_bytes(), &transcript.nonces);
@@ -109,16 +100,9 @@ fn key_derivation_matches_test_vectors() {
             Phase1Keys::new(proposal, Some(&pre_shared_key), &shared, &transcript).expect("keys");
         let iv = keys.derive_main_mode_iv(&transcript);
         expect("IV", &iv);
-        expect(
-            "IV of exchange 7",
-            &keys.protection.derive_exchange_iv(iv, 7),
-        );
+        expect("IV of exchange 7", &keys.protection.derive_exchange_iv(iv, 7));
         for (label, role) in [("HASH_I", Role::Initiator), ("HASH_R", Role::Responder)] {
-            expect(
-                label,
-                keys.compute_auth_hash(role, &transcript, &identity)
-                    .as_bytes(),
-            );
+            expect(label, keys.compute_auth_hash(role, &transcript, &identity).as_bytes());
         }
     }
 }
@@ -166,9 +150,7 @@ fn replay(values: &mut TestVectors, secrets: &TestVectors, datagrams: &[Vec<u8>]
     let body = |number: usize, payload_type| {
         let (header, datagram) = &main_mode[number - 1];
         let payloads = parse_unencrypted_payloads(header, datagram).expect("payloads");
-        let payload = payloads
-            .find_exactly_one(payload_type)
-            .expect("one payload");
+        let payload = payloads.find_exactly_one(payload_type).expect("one payload");
         payload.body().to_vec()
     };
     let private = secrets.get("private value");
@@ -198,9 +180,7 @@ fn replay(values: &mut TestVectors, secrets: &TestVectors, datagrams: &[Vec<u8>]
         values.assert_next(&format!("IV of main mode {number}"), &last_block);
         let (header, datagram) = &main_mode[number - 1];
         let verified = verify_psk_auth(&keys, role, &transcript, last_block, header, datagram);
-        let (_, next) = verified
-            .expect("readable")
-            .expect("a valid authentication hash");
+        let (_, next) = verified.expect("readable").expect("a valid authentication hash");
         last_block = next;
     }
     let registration = replay_pull(values, proposal, &keys, last_block, &session[6..10]);
@@ -221,9 +201,7 @@ fn replay_pull(
     for (number, (header, datagram)) in (1..).zip(pull) {
         assert_eq!(header.exchange, ExchangeType::GROUPKEY_PULL);
         values.assert_next(&format!("IV of PULL {number}"), &iv);
-        let decrypted = protection
-            .decrypt_message(header, iv, datagram)
-            .expect("whole blocks");
+        let decrypted = protection.decrypt_message(header, iv, datagram).expect("whole blocks");
         let payloads = protection.verify_hash(message_id, &nonces, &decrypted);
         let payloads = payloads.unwrap_or_else(|| panic!("HASH({number})"));
         iv = decrypted.next_iv;
@@ -235,9 +213,7 @@ fn replay_pull(
             policy = Some(GroupPolicy::parse(&sa.expect("an SA")).expect("a policy"));
         }
         if number == 4 {
-            let kd = payloads
-                .find_exactly_one(PayloadType::KEY_DOWNLOAD)
-                .expect("a KD");
+            let kd = payloads.find_exactly_one(PayloadType::KEY_DOWNLOAD).expect("a KD");
             let keys = KeyDownload::parse(&kd).expect("keys");
             let policy = policy.take().expect("message 2");
             assert_eq!(
@@ -271,9 +247,7 @@ fn replay_pushes(registration: &Registration, datagrams: &[Vec<u8>]) {
             let Ok(PushOutcome::Accepted(accepted)) = received else {
                 panic!("not accepted: {received:?}");
             };
-            let ack = accepted
-                .acknowledgement
-                .expect("the KEK policy requests acknowledgements");
+            let ack = accepted.acknowledgement.expect("the KEK policy requests acknowledgements");
             assert!(datagrams.contains(&ack), "rekey {}", accepted.sequence);
             assert!(acknowledgement::parse(&ack).is_ok());
             accepted_count += 1;

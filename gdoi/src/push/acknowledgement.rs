@@ -63,9 +63,7 @@ pub fn parse(message: &[u8]) -> Result<Acknowledgement, WireError> {
     let header = Header::parse(message)?;
     if header.exchange != ExchangeType::GROUPKEY_PUSH_ACK {
         let (field, found) = (FieldLocation::new("exchange type", 18), header.exchange.0);
-        return Err(field
-            .invalid_value_error("35 (GROUPKEY-PUSH-ACK)", found)
-            .into());
+        return Err(field.invalid_value_error("35 (GROUPKEY-PUSH-ACK)", found).into());
     }
     let payloads = parse_unencrypted_payloads(&header, message)?;
     let (hash, hashed_bytes) = payloads.split_off_hash_payload()?;

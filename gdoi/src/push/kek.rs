@@ -22,11 +22,7 @@ impl Kek {
     /// other length.
     pub fn new(spi: RekeySpi, iv_and_key: &Secret) -> Option<Self> {
         let (iv, key) = iv_and_key.as_bytes().split_first_chunk::<BLOCK_LEN>()?;
-        Some(Self {
-            spi,
-            iv: *iv,
-            key: CbcKey::new(key)?,
-        })
+        Some(Self { spi, iv: *iv, key: CbcKey::new(key)? })
     }
 
     /// Returns whether this KEK has the given IV and key.

@@ -131,15 +131,8 @@ impl Receiver {
             if known.kek.has_iv_and_key(&keys.iv_and_key)
                 && known.last_sequence >= state.last_sequence
             {
-                let expires_at = if known.deleted {
-                    known.expires_at
-                } else {
-                    state.expires_at
-                };
-                state = KekState {
-                    expires_at,
-                    ..known
-                };
+                let expires_at = if known.deleted { known.expires_at } else { state.expires_at };
+                state = KekState { expires_at, ..known };
             }
         }
         self.identity = Identification::from_ip_address(registration.address);
@@ -209,8 +202,7 @@ impl Receiver {
 
     /// Removes expired and deleted KEKs whose retention period has passed.
     pub fn handle_timeout(&mut self, now: Instant) {
-        self.keks
-            .retain(|state| !state.is_retention_period_over(now));
+        self.keks.retain(|state| !state.is_retention_period_over(now));
     }
 
     /// Returns the deadline and name of the next timer. Call [`Self::handle_timeout`] at that

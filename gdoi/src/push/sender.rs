@@ -65,11 +65,7 @@ pub fn build_datagram(
     let length = HEADER_LENGTH.saturating_add(chain.as_bytes().len());
     let signed = chain.as_bytes().len() - PAYLOAD_HEADER_LENGTH - signature_length;
     let signature = key.sign(
-        &[
-            SIGNATURE_PREFIX,
-            &header.to_bytes(length)?,
-            &chain.as_bytes()[..signed],
-        ],
+        &[SIGNATURE_PREFIX, &header.to_bytes(length)?, &chain.as_bytes()[..signed]],
         entropy,
     )?;
     if signature.len() != signature_length {
@@ -91,9 +87,7 @@ fn build_payloads(message: &PushMessage<'_>) -> Result<PayloadChain, BuildError>
     if let Some((policy, keys)) = message.update {
         group_keys::validate_key_download(policy, keys, KeyDownloadKind::Incremental)
             .map_err(BuildError::Keys)?;
-        chain.push(PayloadType::SECURITY_ASSOCIATION, |writer| {
-            policy.write(writer)
-        })?;
+        chain.push(PayloadType::SECURITY_ASSOCIATION, |writer| policy.write(writer))?;
         chain.push(PayloadType::KEY_DOWNLOAD, |writer| keys.write(writer))?;
     }
     Ok(chain)

@@ -100,11 +100,7 @@ pub(super) struct ResponseCache {
 impl ResponseCache {
     /// Records a request that has no response yet.
     pub(super) fn new(message: &[u8]) -> Self {
-        Self {
-            request_hash: sha256(&[message]),
-            response: Vec::new(),
-            retransmitted_at: None,
-        }
+        Self { request_hash: sha256(&[message]), response: Vec::new(), retransmitted_at: None }
     }
 
     /// Caches `response` and returns it for sending.

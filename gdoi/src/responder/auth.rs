@@ -55,11 +55,7 @@ impl Responder {
         let verified = verified.ok().flatten();
         let (claimed, last_block) = verified.ok_or(RejectReason::Authentication)?;
         let address = reply_path.remote.ip().to_canonical();
-        let identity = if self
-            .config
-            .pre_shared_keys
-            .allows_identity(address, &claimed)
-        {
+        let identity = if self.config.pre_shared_keys.allows_identity(address, &claimed) {
             claimed
         } else if auth_state.behind_nat {
             // The member is behind a NAT, so use its public address as its identity. The pre-shared
@@ -73,20 +69,10 @@ impl Responder {
         let local_identity = local_identity.unwrap_or_else(|| {
             Identification::from_ip_address(reply_path.local.ip().to_canonical())
         });
-        let response = build_psk_auth(
-            keys,
-            Role::Responder,
-            transcript,
-            &local_identity,
-            last_block,
-        );
+        let response =
+            build_psk_auth(keys, Role::Responder, transcript, &local_identity, last_block);
         let (response, last_block) = response.map_err(|_| RejectReason::Authentication)?;
-        Ok(AuthenticatedPeer {
-            identity,
-            certificate: None,
-            response,
-            last_block,
-        })
+        Ok(AuthenticatedPeer { identity, certificate: None, response, last_block })
     }
 
     /// Verifies the member's certificate and signature. Signs the response (main mode message 6)
@@ -101,9 +87,7 @@ impl Responder {
         let credentials = self.config.certificate.as_ref();
         let credentials = credentials.ok_or(RejectReason::NoCertificate)?;
         let (keys, transcript) = (&auth_state.keys, &auth_state.transcript);
-        let decrypted = keys
-            .protection
-            .decrypt_message(header, auth_state.iv, message);
+        let decrypted = keys.protection.decrypt_message(header, auth_state.iv, message);
         let decrypted = decrypted.ok_or(RejectReason::Authentication)?;
         let payloads = decrypted.parse_payloads()?;
         let remaining = auth_state.chain_validations_left.checked_sub(1);
@@ -115,15 +99,9 @@ impl Responder {
         let (response, last_block) = credentials
             .build_auth_payloads(keys, Role::Responder, transcript, cx.entropy)
             .and_then(|chain| {
-                keys.protection
-                    .encrypt_message(exchange, 0, decrypted.next_iv, &chain)
+                keys.protection.encrypt_message(exchange, 0, decrypted.next_iv, &chain)
             })
             .map_err(|_| RejectReason::NoCertificate)?;
-        Ok(AuthenticatedPeer {
-            identity,
-            certificate: Some(certificate),
-            response,
-            last_block,
-        })
+        Ok(AuthenticatedPeer { identity, certificate: Some(certificate), response, last_block })
     }
 }

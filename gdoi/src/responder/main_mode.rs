@@ -66,9 +66,7 @@ impl Responder {
         };
         let mut chain = PayloadChain::new();
         let response = chain
-            .push(PayloadType::SECURITY_ASSOCIATION, |writer| {
-                response.write(writer)
-            })
+            .push(PayloadType::SECURITY_ASSOCIATION, |writer| response.write(writer))
             .and_then(|()| phase1::push_vendor_ids(&mut chain, ke_state.nat_traversal))
             .and_then(|()| unencrypted_header(cookies, header).build_unencrypted_message(&chain));
         // Encoding should never fail: the response only echoes part of the request, so it fits in a
@@ -87,8 +85,7 @@ impl Responder {
         };
         let initiator_key = (reply_path.remote, cookies.initiator);
         self.by_initiator.insert(initiator_key, cookies.responder);
-        self.half_open
-            .insert(cx.now, address, association.table_key());
+        self.half_open.insert(cx.now, address, association.table_key());
         self.store_or_drop_sa(association, SaDisposition::Keep);
         Ok(())
     }
@@ -112,10 +109,9 @@ impl Responder {
         let payload = payloads.find_exactly_one(PayloadType::SECURITY_ASSOCIATION)?;
         let offer = Phase1Offer::parse(&payload)?;
         let mut missing = None;
-        for (method, available) in [
-            (AuthMethod::PreSharedKey, key),
-            (AuthMethod::Signature, certificate),
-        ] {
+        for (method, available) in
+            [(AuthMethod::PreSharedKey, key), (AuthMethod::Signature, certificate)]
+        {
             let choice = phase1::select_proposal(&offer, &self.config.proposals, method);
             match (choice, available) {
                 (None, _) => {}
@@ -164,11 +160,7 @@ impl Responder {
         entropy.fill(&mut number);
         let mut number = u64::from_be_bytes(number);
         // Find a cookie that is unused and non-zero. An all-zero cookie means "unset".
-        while number == 0
-            || self
-                .associations
-                .contains_key(&IkeSpi(number.to_be_bytes()))
-        {
+        while number == 0 || self.associations.contains_key(&IkeSpi(number.to_be_bytes())) {
             number = number.wrapping_add(1);
         }
         IkeSpi(number.to_be_bytes())
@@ -212,10 +204,7 @@ impl Responder {
                             certificate: authenticated.certificate,
                             pulls: BTreeMap::new(),
                         };
-                        (
-                            State::Established(Box::new(established)),
-                            Ok(authenticated.response),
-                        )
+                        (State::Established(Box::new(established)), Ok(authenticated.response))
                     }
                     Err(reason) => (State::AwaitingAuth(auth_state), Err(reason)),
                 }
@@ -270,9 +259,7 @@ impl Responder {
         });
         let invalid = |_| RejectReason::KeyExchange;
         let key_exchange = KeyExchange::new(proposal.group, cx.entropy).map_err(invalid)?;
-        let shared = key_exchange
-            .compute_shared_secret(public)
-            .map_err(invalid)?;
+        let shared = key_exchange.compute_shared_secret(public).map_err(invalid)?;
         let mut nonce = vec![0; NONCE_LENGTH];
         cx.entropy.fill(&mut nonce);
         let local = key_exchange.public_value();
@@ -312,8 +299,7 @@ impl Responder {
         cx: &mut ExchangeContext<'_>,
         association: &mut ResponderSa,
     ) {
-        self.half_open
-            .remove(association.source.ip(), association.table_key());
+        self.half_open.remove(association.source.ip(), association.table_key());
         association.deadline = cx.now + self.config.limits.idle_timeout;
         let State::Established(established) = &association.state else {
             return;
@@ -328,9 +314,5 @@ impl Responder {
 
 /// Returns the header for an unencrypted response to `request`.
 fn unencrypted_header(cookies: Cookies, request: &Header) -> Header {
-    Header {
-        cookies,
-        flags: 0,
-        ..*request
-    }
+    Header { cookies, flags: 0, ..*request }
 }

@@ -54,29 +54,20 @@ impl Responder {
         if established.phase1.is_exchange_limit_exceeded() {
             return Err(RejectReason::ExchangeLimit);
         }
-        let decrypted = established
-            .phase1
-            .decrypt_and_verify_first_message(header, message);
+        let decrypted = established.phase1.decrypt_and_verify_first_message(header, message);
         let decrypted = decrypted.ok_or(RejectReason::Authentication)?;
         // Create the exchange in the `Done` state, and change the state after parsing the request.
         // If the request is malformed, the exchange stays `Done`. The responder then ignores
         // retransmissions of that request.
-        let pull = established
-            .pulls
-            .entry(header.message_id)
-            .or_insert(PullExchange {
-                state: PullState::Done,
-                iv: decrypted.next_iv,
-                nonces: Vec::new(),
-                policy: GroupPolicy::default(),
-                response_cache: ResponseCache::new(message),
-            });
+        let pull = established.pulls.entry(header.message_id).or_insert(PullExchange {
+            state: PullState::Done,
+            iv: decrypted.next_iv,
+            nonces: Vec::new(),
+            policy: GroupPolicy::default(),
+            response_cache: ResponseCache::new(message),
+        });
         let payloads = decrypted.parse_payloads()?;
-        let allowed = [
-            PayloadType::HASH,
-            PayloadType::NONCE,
-            PayloadType::IDENTIFICATION,
-        ];
+        let allowed = [PayloadType::HASH, PayloadType::NONCE, PayloadType::IDENTIFICATION];
         payloads.check_allowed_payload_types(&allowed, "HASH, nonce or ID")?;
         pull.nonces = phase1::parse_nonce(&payloads)?.to_vec();
         let group = payloads.parse_id_payload()?;
@@ -157,9 +148,7 @@ impl Responder {
         entropy.fill(&mut nonce);
         let mut content = PayloadChain::new();
         content.push_bytes(PayloadType::NONCE, &nonce)?;
-        content.push(PayloadType::SECURITY_ASSOCIATION, |writer| {
-            policy.write(writer)
-        })?;
+        content.push(PayloadType::SECURITY_ASSOCIATION, |writer| policy.write(writer))?;
         let response = pending.encrypt_message(&content)?;
         pending.pull.nonces.extend_from_slice(&nonce);
         pending.pull.policy = policy;
@@ -282,9 +271,6 @@ impl PendingRegistration<'_> {
         response: Vec<u8>,
     ) -> (ReplyPath, Vec<u8>) {
         self.pull.state = state;
-        (
-            self.reply_path,
-            self.pull.response_cache.cache_response(response),
-        )
+        (self.reply_path, self.pull.response_cache.cache_response(response))
     }
 }

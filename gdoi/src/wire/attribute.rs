@@ -73,8 +73,7 @@ impl<'a> Attributes<'a> {
     }
 
     pub(super) fn find(&self, attribute_type: u16) -> Option<&Attribute<'a>> {
-        self.iter()
-            .find(|attribute| attribute.attribute_type == attribute_type)
+        self.iter().find(|attribute| attribute.attribute_type == attribute_type)
     }
 
     /// Fails on the first unknown attribute. The `is_known` predicate decides which attribute types
@@ -84,10 +83,7 @@ impl<'a> Attributes<'a> {
         payload: &'static str,
         is_known: impl Fn(u16) -> bool,
     ) -> Result<(), WireError> {
-        let Some(other) = self
-            .iter()
-            .find(|attribute| !is_known(attribute.attribute_type))
-        else {
+        let Some(other) = self.iter().find(|attribute| !is_known(attribute.attribute_type)) else {
             return Ok(());
         };
         let first = other.value.iter().take(8);
@@ -131,12 +127,7 @@ impl<T: Copy + PartialEq> EnumAttribute<T> {
         expected: &'static str,
         values: &'static [(u16, T)],
     ) -> Self {
-        Self {
-            attribute_type,
-            field,
-            expected,
-            values,
-        }
+        Self { attribute_type, field, expected, values }
     }
 
     /// Decodes this attribute from `attributes`, if present.
@@ -181,11 +172,7 @@ mod tests {
             let attributes = Attributes::parse(&mut Reader::new(bytes)).expect("one");
             attributes.find_u32(4, "a number").map_err(drop)
         };
-        for same in [
-            &[0x80, 4, 2, 88][..],
-            &[0, 4, 0, 2, 2, 88],
-            &[0, 4, 0, 5, 0, 0, 0, 2, 88],
-        ] {
+        for same in [&[0x80, 4, 2, 88][..], &[0, 4, 0, 2, 2, 88], &[0, 4, 0, 5, 0, 0, 0, 2, 88]] {
             assert_eq!(number(same), Ok(Some(600)));
         }
         assert_eq!(number(&[0, 4, 0, 0]), Ok(Some(0)));

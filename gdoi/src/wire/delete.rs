@@ -79,9 +79,9 @@ impl Delete {
         match self {
             Self::Keks(spis) => spis.iter().for_each(|spi| writer.write_bytes(&spi.0)),
             Self::Teks(spis) => spis.iter().for_each(|spi| writer.write_u32(spi.0)),
-            Self::Associations(cookies) => cookies
-                .iter()
-                .for_each(|cookies| writer.write_bytes(&cookies.spi().0)),
+            Self::Associations(cookies) => {
+                cookies.iter().for_each(|cookies| writer.write_bytes(&cookies.spi().0))
+            }
         }
         Ok(())
     }

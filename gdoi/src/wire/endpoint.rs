@@ -24,10 +24,7 @@ pub struct Endpoint {
 impl Endpoint {
     /// Creates an endpoint with a single address.
     pub fn from_single_address(address: IpAddr, port: u16) -> Self {
-        Self {
-            addresses: AddressRange::from_address(address),
-            port,
-        }
+        Self { addresses: AddressRange::from_address(address), port }
     }
 
     /// Parses the ID type, port, length and identification data.
@@ -60,11 +57,8 @@ impl Endpoint {
     /// mask rather than as a range, because routers support only that form.
     pub(super) fn write(&self, writer: &mut Writer) {
         let (start, end) = (self.addresses.start(), self.addresses.end());
-        let ([single, subnet, range], size) = if start.is_ipv4() {
-            IPV4_ID_TYPES
-        } else {
-            IPV6_ID_TYPES
-        };
+        let ([single, subnet, range], size) =
+            if start.is_ipv4() { IPV4_ID_TYPES } else { IPV6_ID_TYPES };
         let (id_type, second) = match subnet_mask(self.addresses) {
             _ if start == end => (single, None),
             Some(mask) => (subnet, Some(mask)),
@@ -84,8 +78,7 @@ impl Endpoint {
 
 fn parse_address(bytes: &[u8]) -> Option<IpAddr> {
     let ipv4 = <[u8; 4]>::try_from(bytes).map(IpAddr::from);
-    ipv4.or_else(|_| <[u8; 16]>::try_from(bytes).map(IpAddr::from))
-        .ok()
+    ipv4.or_else(|_| <[u8; 16]>::try_from(bytes).map(IpAddr::from)).ok()
 }
 
 /// Returns the address range of the subnet `address`/`mask`, or `None` if the mask is not

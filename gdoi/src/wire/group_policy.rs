@@ -40,14 +40,8 @@ impl GroupAssociatedPolicy {
         attributes
             .reject_unknown_attributes("GAP", |attribute_type| matches!(attribute_type, 1..=3))?;
         for (attribute_type, field) in [
-            (
-                ATTR_ACTIVATION_TIME_DELAY,
-                &mut policy.activation_delay_seconds,
-            ),
-            (
-                ATTR_DEACTIVATION_TIME_DELAY,
-                &mut policy.deactivation_delay_seconds,
-            ),
+            (ATTR_ACTIVATION_TIME_DELAY, &mut policy.activation_delay_seconds),
+            (ATTR_DEACTIVATION_TIME_DELAY, &mut policy.deactivation_delay_seconds),
             (ATTR_SENDER_ID_REQUEST, &mut policy.sender_ids),
         ] {
             // Clamp the attribute value to `u16::MAX`.
@@ -61,10 +55,7 @@ impl GroupAssociatedPolicy {
     pub fn write(&self, writer: &mut Writer) {
         for (attribute, value) in [
             (ATTR_ACTIVATION_TIME_DELAY, self.activation_delay_seconds),
-            (
-                ATTR_DEACTIVATION_TIME_DELAY,
-                self.deactivation_delay_seconds,
-            ),
+            (ATTR_DEACTIVATION_TIME_DELAY, self.deactivation_delay_seconds),
             (ATTR_SENDER_ID_REQUEST, self.sender_ids),
         ] {
             if let Some(value) = value {
@@ -118,10 +109,7 @@ impl GroupPolicy {
         let group_wide = inner.find_at_most_one(PayloadType::GROUP_ASSOCIATED_POLICY)?;
         let policy = Self {
             kek: kek.as_ref().map(KekPolicy::parse).transpose()?,
-            group_wide: group_wide
-                .as_ref()
-                .map(GroupAssociatedPolicy::parse)
-                .transpose()?,
+            group_wide: group_wide.as_ref().map(GroupAssociatedPolicy::parse).transpose()?,
             teks: inner
                 .iter_by_type(PayloadType::TEK_POLICY)
                 .map(TekPolicy::parse)
@@ -170,10 +158,7 @@ impl GroupPolicy {
             inner.push(PayloadType::TEK_POLICY, |writer| tek.write(writer))?;
         }
         if self.kek.is_none() && self.teks.is_empty() {
-            return Err(WriteError::invalid_value(
-                "SA",
-                "a policy with a KEK or a TEK",
-            ));
+            return Err(WriteError::invalid_value("SA", "a policy with a KEK or a TEK"));
         }
         writer.write_u32(DOI_GDOI);
         writer.write_u32(0);

@@ -49,10 +49,7 @@ impl Cookies {
 
 impl From<RekeySpi> for Cookies {
     fn from(spi: RekeySpi) -> Self {
-        Self {
-            initiator: spi.initiator_half(),
-            responder: spi.responder_half(),
-        }
+        Self { initiator: spi.initiator_half(), responder: spi.responder_half() }
     }
 }
 
@@ -95,10 +92,7 @@ impl Header {
         let message_id = reader.read_u32("message ID")?;
         check_message_length(&mut reader, datagram)?;
         Ok(Self {
-            cookies: Cookies {
-                initiator,
-                responder,
-            },
+            cookies: Cookies { initiator, responder },
             next_payload,
             exchange,
             flags,
@@ -120,12 +114,7 @@ impl Header {
         let mut bytes = [0; HEADER_LENGTH];
         bytes[..8].copy_from_slice(&self.cookies.initiator.0);
         bytes[8..16].copy_from_slice(&self.cookies.responder.0);
-        let kind = [
-            self.next_payload.0,
-            ISAKMP_VERSION,
-            self.exchange.0,
-            self.flags,
-        ];
+        let kind = [self.next_payload.0, ISAKMP_VERSION, self.exchange.0, self.flags];
         bytes[16..20].copy_from_slice(&kind);
         bytes[20..24].copy_from_slice(&self.message_id.to_be_bytes());
         bytes[24..].copy_from_slice(&(length as u32).to_be_bytes());
@@ -138,10 +127,7 @@ impl Header {
     /// # Errors
     /// See [`Self::to_bytes`].
     pub fn build_unencrypted_message(self, chain: &PayloadChain) -> Result<Vec<u8>, WriteError> {
-        let header = Self {
-            next_payload: chain.first_payload_type(),
-            ..self
-        };
+        let header = Self { next_payload: chain.first_payload_type(), ..self };
         header.build_message(chain.as_bytes())
     }
 

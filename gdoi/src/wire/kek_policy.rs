@@ -14,12 +14,8 @@ const IP_PROTOCOL_UDP: u8 = 17;
 
 const ATTR_KEK_ALGORITHM: EnumAttribute<()> =
     EnumAttribute::new(2, "KEK algorithm", "3 (AES-CBC)", &[(3, ())]);
-const ATTR_KEK_KEY_LENGTH: EnumAttribute<AesKeyLength> = EnumAttribute::new(
-    3,
-    "KEK key length",
-    "128 or 256",
-    AesKeyLength::VARIANTS_BY_KEY_BITS,
-);
+const ATTR_KEK_KEY_LENGTH: EnumAttribute<AesKeyLength> =
+    EnumAttribute::new(3, "KEK key length", "128 or 256", AesKeyLength::VARIANTS_BY_KEY_BITS);
 const ATTR_KEK_LIFETIME: u16 = 4;
 const ATTR_SIGNATURE_HASH_ALGORITHM: EnumAttribute<HashAlgorithm> = EnumAttribute::new(
     5,
@@ -31,12 +27,8 @@ const ATTR_SIGNATURE_ALGORITHM: EnumAttribute<()> =
     EnumAttribute::new(6, "algorithm of rekey signatures", "1 (RSA)", &[(1, ())]);
 const ATTR_SIGNATURE_KEY_LENGTH: u16 = 7;
 /// The attribute that requests rekey acknowledgements (RFC 8263 §2).
-const ATTR_ACK_REQUESTED: EnumAttribute<()> = EnumAttribute::new(
-    9,
-    "acknowledgement of rekeys",
-    "1 (HMAC-SHA-256 with the KEK)",
-    &[(1, ())],
-);
+const ATTR_ACK_REQUESTED: EnumAttribute<()> =
+    EnumAttribute::new(9, "acknowledgement of rekeys", "1 (HMAC-SHA-256 with the KEK)", &[(1, ())]);
 /// First private-use (vendor-specific) attribute type in an SA KEK payload.
 ///
 /// Unknown attributes are normally rejected. Private-use attributes are safe to ignore, because

@@ -102,10 +102,7 @@ impl KeyDownload {
         let spi = packet.take("SPI of a key packet", usize::from(size))?;
         let attributes = Attributes::parse(&mut packet)?;
         // Keep the attribute value out of the error, because it may contain key material.
-        if let Some(other) = attributes
-            .iter()
-            .find(|it| !matches!(it.attribute_type, 1 | 2))
-        {
+        if let Some(other) = attributes.iter().find(|it| !matches!(it.attribute_type, 1 | 2)) {
             let number = u32::from(other.attribute_type);
             return Err(other.invalid_value_error("attribute of a key packet", "1 or 2", number));
         }
@@ -218,9 +215,7 @@ impl SenderIds {
         let bits = bits.ok_or_else(|| {
             found.invalid_value_error(SENDER_ID_BITS_FIELD_NAME, "1 to 32", number)
         })?;
-        let values = attributes
-            .iter()
-            .filter(|it| it.attribute_type == ATTR_SENDER_ID_VALUE);
+        let values = attributes.iter().filter(|it| it.attribute_type == ATTR_SENDER_ID_VALUE);
         let values = values.map(|it| match it.as_u32("Sender-ID")? {
             value if u64::from(value) >> bits == 0 => Ok(value),
             value => Err(it.invalid_value_error(

@@ -34,13 +34,7 @@ impl Notification {
         let spi_size = usize::from(reader.read_u8("notification SPI size")?);
         let notify_type = NotifyType(reader.read_u16("notification type")?);
         let spi = reader.take("notification SPI", spi_size)?.to_vec();
-        Ok(Self {
-            doi,
-            protocol,
-            spi,
-            notify_type,
-            data: reader.take_rest().to_vec(),
-        })
+        Ok(Self { doi, protocol, spi, notify_type, data: reader.take_rest().to_vec() })
     }
 
     /// Writes the payload body.

@@ -84,10 +84,7 @@ impl<'a> Payloads<'a> {
         if trailer == TrailingBytes::Forbidden {
             reader.expect_end("payloads")?;
         }
-        Ok(Self {
-            payloads,
-            bytes: bytes.get(..length).unwrap_or_default(),
-        })
+        Ok(Self { payloads, bytes: bytes.get(..length).unwrap_or_default() })
     }
 
     /// Parses the remaining bytes of `reader` as a nested payload chain. `first` is the type of the
@@ -107,8 +104,7 @@ impl<'a> Payloads<'a> {
 
     /// Iterates over the payloads of the given type, in order.
     pub fn iter_by_type(&self, payload_type: PayloadType) -> impl Iterator<Item = &Payload<'a>> {
-        self.iter()
-            .filter(move |it| it.payload_type == payload_type)
+        self.iter().filter(move |it| it.payload_type == payload_type)
     }
 
     /// Iterates over payloads of the given type, in order, and yields each body.
@@ -133,9 +129,9 @@ impl<'a> Payloads<'a> {
         let mut found = self.iter_by_type(payload_type);
         let first = found.next().copied();
         match found.next() {
-            Some(second) => Err(FieldLocation::new(name, second.offset)
-                .duplicate_field_error()
-                .into()),
+            Some(second) => {
+                Err(FieldLocation::new(name, second.offset).duplicate_field_error().into())
+            }
             None => Ok(first),
         }
     }
@@ -187,10 +183,9 @@ impl<'a> Payloads<'a> {
     /// [`ParseError::Missing`] if the first payload is not a HASH.
     pub fn split_off_hash_payload(&self) -> Result<(&'a [u8], &'a [u8]), WireError> {
         match self.payloads.first() {
-            Some(hash) if hash.payload_type == PayloadType::HASH => Ok((
-                hash.body(),
-                self.bytes.get(hash.bytes.len()..).unwrap_or_default(),
-            )),
+            Some(hash) if hash.payload_type == PayloadType::HASH => {
+                Ok((hash.body(), self.bytes.get(hash.bytes.len()..).unwrap_or_default()))
+            }
             _ => Err(self.missing_payload_error("HASH as the first payload")),
         }
     }
@@ -208,9 +203,7 @@ impl<'a> Payloads<'a> {
             return Ok(());
         };
         let field = FieldLocation::new("payload type", other.offset);
-        Err(field
-            .invalid_value_error(expected, other.payload_type.0)
-            .into())
+        Err(field.invalid_value_error(expected, other.payload_type.0).into())
     }
 }
 
@@ -224,11 +217,7 @@ pub struct PayloadChain {
 
 impl Default for PayloadChain {
     fn default() -> Self {
-        Self {
-            first: PayloadType::NONE,
-            writer: Writer::new(),
-            last_offset: 0,
-        }
+        Self { first: PayloadType::NONE, writer: Writer::new(), last_offset: 0 }
     }
 }
 
@@ -250,8 +239,7 @@ impl PayloadChain {
     ) -> Result<(), WriteError> {
         self.set_next_payload(payload_type);
         self.last_offset = self.writer.as_bytes().len();
-        self.writer
-            .write_length_prefixed("payload", [0, 0], content)
+        self.writer.write_length_prefixed("payload", [0, 0], content)
     }
 
     /// Appends a payload with an already encoded body.
@@ -271,11 +259,7 @@ impl PayloadChain {
             return;
         }
         self.set_next_payload(other.first);
-        self.last_offset = self
-            .writer
-            .as_bytes()
-            .len()
-            .saturating_add(other.last_offset);
+        self.last_offset = self.writer.as_bytes().len().saturating_add(other.last_offset);
         self.writer.write_bytes(other.as_bytes());
     }
 

@@ -51,15 +51,8 @@ impl Phase1Offer {
         let situation = reader.read_u32("situation")?;
         let inner = Payloads::parse_nested(PayloadType::PROPOSAL, reader)?;
         inner.check_allowed_payload_types(&[PayloadType::PROPOSAL], "2 (Proposal)")?;
-        let proposals = inner
-            .iter()
-            .map(Phase1Proposal::parse)
-            .collect::<Result<_, _>>()?;
-        Ok(Self {
-            doi,
-            situation,
-            proposals,
-        })
+        let proposals = inner.iter().map(Phase1Proposal::parse).collect::<Result<_, _>>()?;
+        Ok(Self { doi, situation, proposals })
     }
 
     /// Writes the payload body.
@@ -94,12 +87,7 @@ impl Phase1Proposal {
             let expected = "the number of transforms in the proposal";
             return Err(count_field.length_error(expected, count).into());
         }
-        Ok(Self {
-            number,
-            protocol,
-            spi,
-            transforms,
-        })
+        Ok(Self { number, protocol, spi, transforms })
     }
 
     fn write(&self, writer: &mut Writer) -> Result<(), WriteError> {

@@ -30,12 +30,8 @@ const ATTR_AUTH_ALGORITHM: EnumAttribute<HashAlgorithm> = EnumAttribute::new(
     "2 (HMAC-SHA-1) or 5 (HMAC-SHA-256)",
     &[(2, HashAlgorithm::Sha1), (5, HashAlgorithm::Sha256)],
 );
-const ATTR_KEY_LENGTH: EnumAttribute<AesKeyLength> = EnumAttribute::new(
-    6,
-    "ESP key length",
-    "128 or 256",
-    AesKeyLength::VARIANTS_BY_KEY_BITS,
-);
+const ATTR_KEY_LENGTH: EnumAttribute<AesKeyLength> =
+    EnumAttribute::new(6, "ESP key length", "128 or 256", AesKeyLength::VARIANTS_BY_KEY_BITS);
 const ATTR_ADDRESS_PRESERVATION: EnumAttribute<AddressPreservation> = EnumAttribute::new(
     14,
     "address preservation",
@@ -51,11 +47,7 @@ const ATTR_SA_DIRECTION: EnumAttribute<Direction> = EnumAttribute::new(
     15,
     "SA direction",
     "1 to 3",
-    &[
-        (1, Direction::Send),
-        (2, Direction::Receive),
-        (3, Direction::Both),
-    ],
+    &[(1, Direction::Send), (2, Direction::Receive), (3, Direction::Both)],
 );
 
 /// Length in bytes of the salt that follows an AES-GCM key (RFC 4106 §4).
@@ -155,12 +147,7 @@ impl TekPolicy {
     /// [`WireError::UnknownAttribute`].
     pub fn parse(payload: &Payload<'_>) -> Result<Self, WireError> {
         let mut reader = payload.reader();
-        expect_u8(
-            &mut reader,
-            "SA TEK protocol-ID",
-            PROTOCOL_ID_ESP,
-            "1 (ESP)",
-        )?;
+        expect_u8(&mut reader, "SA TEK protocol-ID", PROTOCOL_ID_ESP, "1 (ESP)")?;
         let protocol = reader.read_u8("protocol of the traffic")?;
         let source = Endpoint::parse(&mut reader, "source of the traffic")?;
         let destination = Endpoint::parse(&mut reader, "destination of the traffic")?;
@@ -195,9 +182,7 @@ impl TekPolicy {
             address_preservation: ATTR_ADDRESS_PRESERVATION
                 .decode_optional(&attributes)?
                 .unwrap_or_default(),
-            direction: ATTR_SA_DIRECTION
-                .decode_optional(&attributes)?
-                .unwrap_or_default(),
+            direction: ATTR_SA_DIRECTION.decode_optional(&attributes)?.unwrap_or_default(),
             lifetime_seconds: seconds
                 .ok_or_else(|| attributes.missing_attribute_error("lifetime in seconds"))?,
             lifetime_kilobytes: kilobytes,

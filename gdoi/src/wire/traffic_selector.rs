@@ -28,11 +28,7 @@ pub struct TekSelector {
 
 impl From<&TekPolicy> for TekSelector {
     fn from(policy: &TekPolicy) -> Self {
-        Self {
-            protocol: policy.protocol,
-            source: policy.source,
-            destination: policy.destination,
-        }
+        Self { protocol: policy.protocol, source: policy.source, destination: policy.destination }
     }
 }
 
@@ -49,11 +45,7 @@ impl TekSelector {
     fn wildcard_selectors() -> Vec<Self> {
         let all = |addresses| {
             let anywhere = Endpoint { addresses, port: 0 };
-            Self {
-                protocol: 0,
-                source: anywhere,
-                destination: anywhere,
-            }
+            Self { protocol: 0, source: anywhere, destination: anywhere }
         };
         vec![all(AddressRange::ANY_V4), all(AddressRange::ANY_V6)]
     }
@@ -124,16 +116,10 @@ mod tests {
         let network = AddressRange::V4([10, 1, 0, 0].into(), [10, 1, 255, 255].into());
         let expected = TekSelector {
             protocol: 17,
-            source: Endpoint {
-                addresses: network,
-                port: 0,
-            },
+            source: Endpoint { addresses: network, port: 0 },
             destination: Endpoint::from_single_address([10, 2, 0, 9].into(), 53),
         };
-        assert_eq!(
-            selectors_from_teks(&[tek(1, mask), tek(2, mask)]),
-            [expected; 2]
-        );
+        assert_eq!(selectors_from_teks(&[tek(1, mask), tek(2, mask)]), [expected; 2]);
         for unreadable in [tek(3, mask), tek(1, [255, 0, 255, 0]), vec![1]] {
             assert_eq!(
                 selectors_from_teks(&[tek(1, mask), unreadable]),

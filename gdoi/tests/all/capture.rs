@@ -35,23 +35,13 @@ fn run_rekeys(pair: &mut Pair) -> Vec<Vec<u8>> {
     let receiver = Receiver::from_registration(pair.now, &registration);
     let mut receiver = receiver.expect("a KEK we can use").expect("a KEK");
     let new = Spi(0x2001);
-    let policy = GroupPolicy {
-        teks: vec![group::tek_policy(new)],
-        ..GroupPolicy::default()
-    };
-    let keys = KeyDownload {
-        teks: vec![group::tek_keys(new)],
-        ..KeyDownload::default()
-    };
+    let policy = GroupPolicy { teks: vec![group::tek_policy(new)], ..GroupPolicy::default() };
+    let keys = KeyDownload { teks: vec![group::tek_keys(new)], ..KeyDownload::default() };
     let deletes = [Delete::Teks(vec![group::TEK])];
     let key = group::signing_key(HashAlgorithm::Sha256, DigestEncoding::DigestInfo);
     let messages = [(5, &[][..], Some((&policy, &keys))), (6, &deletes, None)];
     let exchanged = messages.map(|(sequence, deletes, update)| {
-        let message = PushMessage {
-            sequence,
-            deletes,
-            update,
-        };
+        let message = PushMessage { sequence, deletes, update };
         let kek = group::kek(group::KEK);
         let datagram = sender::build_datagram(&message, &kek, &key, &mut SeededEntropy::new(7));
         let datagram = datagram.expect("a message");
@@ -59,12 +49,7 @@ fn run_rekeys(pair: &mut Pair) -> Vec<Vec<u8>> {
         let Ok(PushOutcome::Accepted(accepted)) = received else {
             panic!("not accepted: {received:?}")
         };
-        [
-            datagram,
-            accepted
-                .acknowledgement
-                .expect("the KEK policy requests acknowledgements"),
-        ]
+        [datagram, accepted.acknowledgement.expect("the KEK policy requests acknowledgements")]
     });
     exchanged.into_iter().flatten().collect()
 }
@@ -96,10 +81,7 @@ fn captured_exchange_matches_independent_derivation() {
             path
         };
         let output = Command::new("python3")
-            .arg(concat!(
-                env!("CARGO_MANIFEST_DIR"),
-                "/../e2e/interop/gdoi/known-answers.py"
-            ))
+            .arg(concat!(env!("CARGO_MANIFEST_DIR"), "/../e2e/interop/gdoi/known-answers.py"))
             .arg(file("capture.pcap", &capture))
             .arg(file("secrets", secrets.as_bytes()))
             .output()

@@ -20,12 +20,8 @@ use crate::support::group::test_vector;
 fn parse_body<T>(payload_type: PayloadType, body: &[u8], parse: impl Fn(&Payload<'_>) -> T) -> T {
     let mut chain = PayloadChain::new();
     chain.push_bytes(payload_type, body).expect("fits");
-    let payloads = Payloads::parse(
-        chain.first_payload_type(),
-        chain.as_bytes(),
-        0,
-        TrailingBytes::Forbidden,
-    );
+    let payloads =
+        Payloads::parse(chain.first_payload_type(), chain.as_bytes(), 0, TrailingBytes::Forbidden);
     let payloads = payloads.expect("one payload");
     parse(payloads.iter().next().expect("one payload"))
 }
@@ -72,22 +68,12 @@ fn push_and_ack_match_test_vectors_in_both_encodings() {
         let Ok(PushOutcome::Accepted(accepted)) = received else {
             panic!("{name}: {received:?}");
         };
-        let [tek] = &accepted.keys.teks[..] else {
-            panic!("one TEK")
-        };
-        assert!(
-            tek.encryption
-                .constant_time_eq(&test_vector("key and salt of the TEK"))
-        );
-        let ack = accepted
-            .acknowledgement
-            .expect("the KEK policy requests acknowledgements");
+        let [tek] = &accepted.keys.teks[..] else { panic!("one TEK") };
+        assert!(tek.encryption.constant_time_eq(&test_vector("key and salt of the TEK")));
+        let ack = accepted.acknowledgement.expect("the KEK policy requests acknowledgements");
         assert_eq!(ack, test_vector("PUSH-ACK of 512 bits"));
 
-        let format = SignatureFormat {
-            hash: HashAlgorithm::Sha256,
-            encoding,
-        };
+        let format = SignatureFormat { hash: HashAlgorithm::Sha256, encoding };
         let key = SigningKey::from_der(&test_vector("signing key"), format).expect("an RSA key");
         let policy = accepted.policy.expect("a policy");
         let message = sender::PushMessage {

@@ -34,12 +34,8 @@ pub(crate) const PARSERS: [(PayloadType, Parser); 7] = [
     (PayloadType::SECURITY_ASSOCIATION, |payload| {
         GroupPolicy::parse(payload).map(AnyPayload::Policy)
     }),
-    (PayloadType::KEY_DOWNLOAD, |payload| {
-        KeyDownload::parse(payload).map(AnyPayload::Keys)
-    }),
-    (PayloadType::DELETE, |payload| {
-        Delete::parse(payload).map(AnyPayload::Delete)
-    }),
+    (PayloadType::KEY_DOWNLOAD, |payload| KeyDownload::parse(payload).map(AnyPayload::Keys)),
+    (PayloadType::DELETE, |payload| Delete::parse(payload).map(AnyPayload::Delete)),
     (PayloadType::NOTIFICATION, |payload| {
         Notification::parse(payload).map(AnyPayload::Notification)
     }),
@@ -87,11 +83,7 @@ pub(crate) fn parse(parser: usize, body: &[u8]) -> Result<AnyPayload, WireError>
     let (payload_type, parse) = PARSERS[parser];
     let mut chain = PayloadChain::new();
     chain.push_bytes(payload_type, body).expect("fits");
-    let payloads = Payloads::parse(
-        chain.first_payload_type(),
-        chain.as_bytes(),
-        0,
-        TrailingBytes::Forbidden,
-    )?;
+    let payloads =
+        Payloads::parse(chain.first_payload_type(), chain.as_bytes(), 0, TrailingBytes::Forbidden)?;
     parse(&payloads.find_exactly_one(payload_type)?)
 }

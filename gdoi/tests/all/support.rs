@@ -187,16 +187,14 @@ impl Pair {
     /// Hands a datagram to the key server as if it had come from `source`.
     pub(crate) fn inject_to_server(&mut self, source: SocketAddr, payload: &[u8]) {
         let (now, entropy) = (self.now, &mut self.entropy);
-        self.server
-            .handle_datagram(now, server_address(), source, payload, entropy);
+        self.server.handle_datagram(now, server_address(), source, payload, entropy);
     }
 
     /// Hands a datagram to the member as if it had come from the key server.
     pub(crate) fn inject_to_member(&mut self, payload: &[u8]) {
         let (now, entropy) = (self.now, &mut self.entropy);
         let (local, remote) = self.member.socket_addresses();
-        self.member
-            .handle_datagram(now, local, remote, payload, entropy);
+        self.member.handle_datagram(now, local, remote, payload, entropy);
     }
 
     /// Drains the events of both peers and queues their outgoing datagrams on the link.
@@ -216,10 +214,7 @@ impl Pair {
                 if let initiator::Event::Policy(policy) = &event {
                     assert_eq!(**policy, (self.offer)());
                     let (now, sender_ids) = (self.now, self.requested_sender_ids);
-                    assert!(
-                        self.member
-                            .accept_policy(now, sender_ids, &mut self.entropy)
-                    );
+                    assert!(self.member.accept_policy(now, sender_ids, &mut self.entropy));
                 } else {
                     self.member_events.push(event);
                 }
@@ -244,8 +239,7 @@ impl Pair {
                     self.server.send_policy(handle, (self.offer)(), entropy)
                 } else {
                     let unknown = gdoi::wire::NotifyType::INVALID_ID_INFORMATION;
-                    self.server
-                        .reject_registration(handle, Some(unknown), entropy)
+                    self.server.reject_registration(handle, Some(unknown), entropy)
                 }
             }
             responder::Event::Accepted { handle, sender_ids } => {
@@ -283,8 +277,7 @@ impl Pair {
             let delay = Duration::from_micros(5_000 + self.entropy.random_below(jitter + 1));
             self.serial += 1;
             let due = (self.now + delay, self.serial);
-            self.in_flight
-                .insert(due, InFlightPacket { to_server, payload });
+            self.in_flight.insert(due, InFlightPacket { to_server, payload });
         }
     }
 }

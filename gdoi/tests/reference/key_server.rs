@@ -63,10 +63,7 @@ impl KeyServer {
     pub(crate) fn serve_until(&mut self, description: &str, mut done: impl FnMut(&Self) -> bool) {
         let deadline = Instant::now() + Duration::from_secs(60);
         while !done(self) {
-            assert!(
-                Instant::now() < deadline,
-                "no {description} within a minute"
-            );
+            assert!(Instant::now() < deadline, "no {description} within a minute");
             self.poll_once(None);
         }
     }
@@ -81,12 +78,10 @@ impl KeyServer {
                 self.handle_acknowledgement(&datagram);
             } else {
                 let (local, entropy) = (self.port.address, &mut self.entropy);
-                self.responder
-                    .handle_datagram(now, local, remote, &datagram, entropy);
+                self.responder.handle_datagram(now, local, remote, &datagram, entropy);
             }
         }
-        self.responder
-            .handle_timeout(Instant::now(), &mut self.entropy);
+        self.responder.handle_timeout(Instant::now(), &mut self.entropy);
         while let Some(event) = self.responder.poll_event() {
             self.handle_event(event);
         }
@@ -100,11 +95,9 @@ impl KeyServer {
             Event::Registration { handle, request } => {
                 if request.group == Identification::from_group_id(GROUP) {
                     let policy = self.policy.clone();
-                    self.responder
-                        .send_policy(handle, policy, &mut self.entropy)
+                    self.responder.send_policy(handle, policy, &mut self.entropy)
                 } else {
-                    self.responder
-                        .reject_registration(handle, None, &mut self.entropy)
+                    self.responder.reject_registration(handle, None, &mut self.entropy)
                 }
             }
             Event::Accepted { handle, sender_ids } => {
@@ -122,10 +115,7 @@ impl KeyServer {
 
     fn handle_acknowledgement(&mut self, datagram: &[u8]) {
         let ack = acknowledgement::parse(datagram).expect("well-formed");
-        assert!(
-            ack.verify(&group::kek(ack.spi)),
-            "invalid acknowledgement hash"
-        );
+        assert!(ack.verify(&group::kek(ack.spi)), "invalid acknowledgement hash");
         self.acknowledged.insert((ack.spi, ack.sequence));
     }
 
@@ -158,11 +148,7 @@ impl KeyServer {
         policy: &GroupPolicy,
         keys: &KeyDownload,
     ) {
-        let message = PushMessage {
-            sequence,
-            deletes: &[],
-            update: Some((policy, keys)),
-        };
+        let message = PushMessage { sequence, deletes: &[], update: Some((policy, keys)) };
         self.push(kek, &message);
     }
 }

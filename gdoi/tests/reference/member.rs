@@ -42,10 +42,7 @@ impl Member {
     pub(crate) fn run_until(&mut self, description: &str, mut done: impl FnMut(&Self) -> bool) {
         let deadline = Instant::now() + Duration::from_secs(60);
         while !done(self) {
-            assert!(
-                Instant::now() < deadline,
-                "no {description} within a minute"
-            );
+            assert!(Instant::now() < deadline, "no {description} within a minute");
             while let Some(transmit) = self.initiator.poll_transmit() {
                 self.port.send(&transmit);
             }
@@ -66,8 +63,7 @@ impl Member {
         let header = Header::parse(datagram).expect("a header");
         if header.exchange != ExchangeType::GROUPKEY_PUSH {
             let (local, entropy) = (self.port.address, &mut self.entropy);
-            self.initiator
-                .handle_datagram(now, local, remote, datagram, entropy);
+            self.initiator.handle_datagram(now, local, remote, datagram, entropy);
             return;
         }
         let Some(receiver) = &mut self.receiver else {
@@ -83,11 +79,7 @@ impl Member {
             Err(error) => panic!("rekey not accepted: {error}"),
         };
         if let Some(payload) = ack {
-            self.port.send(&Transmit {
-                local: self.port.address,
-                remote,
-                payload,
-            });
+            self.port.send(&Transmit { local: self.port.address, remote, payload });
         }
     }
 

@@ -26,10 +26,7 @@ pub(crate) struct Network {
 
 fn ip(arguments: &str) {
     let status = Command::new("ip").args(arguments.split(' ')).status();
-    assert!(
-        status.is_ok_and(|status| status.success()),
-        "ip {arguments}"
-    );
+    assert!(status.is_ok_and(|status| status.success()), "ip {arguments}");
 }
 
 impl Network {
@@ -42,9 +39,7 @@ impl Network {
         let [server, member] = &network.names;
         ip(&format!("netns add {server}"));
         ip(&format!("netns add {member}"));
-        ip(&format!(
-            "-n {server} link add eth0 type veth peer name eth0 netns {member}"
-        ));
+        ip(&format!("-n {server} link add eth0 type veth peer name eth0 netns {member}"));
         for (name, address) in [(server, SERVER), (member, MEMBER)] {
             ip(&format!("-n {name} addr add {address}/24 dev eth0"));
             ip(&format!("-n {name} link set lo up"));
@@ -146,18 +141,12 @@ impl HostSockets {
     /// within 100 ms, whichever is sooner.
     pub(crate) fn receive(&self, due: Option<Instant>) -> Option<(SocketAddr, Vec<u8>)> {
         let timeout = Duration::from_millis(100);
-        let wait = due.map_or(timeout, |due| {
-            timeout.min(due.saturating_duration_since(Instant::now()))
-        });
-        let mut poll_fds = self
-            .sockets
-            .each_ref()
-            .map(|socket| PollFd::new(socket.as_fd(), PollFlags::POLLIN));
-        poll(
-            &mut poll_fds,
-            PollTimeout::try_from(wait).expect("a short time"),
-        )
-        .expect("poll succeeds");
+        let wait =
+            due.map_or(timeout, |due| timeout.min(due.saturating_duration_since(Instant::now())));
+        let mut poll_fds =
+            self.sockets.each_ref().map(|socket| PollFd::new(socket.as_fd(), PollFlags::POLLIN));
+        poll(&mut poll_fds, PollTimeout::try_from(wait).expect("a short time"))
+            .expect("poll succeeds");
         let ready = poll_fds.map(|it| it.any().unwrap_or(false));
         let (socket, _) = self.sockets.iter().zip(ready).find(|(_, ready)| *ready)?;
         let mut bytes = vec![0; 65_535];

@@ -22,10 +22,7 @@ fn member_interoperates_with_python_key_server() {
     member.run_until("registration", |member| member.registration.is_some());
     let registration = member.registration.as_ref().expect("a registration");
     assert_eq!(registration.policy.teks.len(), 1);
-    assert_eq!(
-        registration.keys.sender_ids.as_ref().map(|ids| ids.bits),
-        Some(16)
-    );
+    assert_eq!(registration.keys.sender_ids.as_ref().map(|ids| ids.bits), Some(16));
 
     // The script sends TEKs, then a new KEK, then a TEK under the new KEK.
     let first = registration.policy.kek.as_ref().expect("a KEK").spi;
@@ -68,10 +65,7 @@ fn key_server_interoperates_with_python_member() {
             "TEK 00001002".to_owned(),
             format!("deleted {:08x}", group::TEK.0),
         ] {
-            assert!(
-                log.contains(&expected),
-                "{form:?}: no {expected:?} in {log}"
-            );
+            assert!(log.contains(&expected), "{form:?}: no {expected:?} in {log}");
         }
         assert!(!log.contains("BAD"), "{form:?}: {log}");
     };
@@ -91,34 +85,18 @@ fn key_server_interoperates_with_python_member() {
 fn rekey(server: &mut KeyServer, hash: HashAlgorithm) {
     let new = RekeySpi([0x4e; 16]);
     let tek = |spi| {
-        let policy = GroupPolicy {
-            teks: vec![group::tek_policy(spi)],
-            ..GroupPolicy::default()
-        };
-        let keys = KeyDownload {
-            teks: vec![group::tek_keys(spi)],
-            ..KeyDownload::default()
-        };
+        let policy = GroupPolicy { teks: vec![group::tek_policy(spi)], ..GroupPolicy::default() };
+        let keys = KeyDownload { teks: vec![group::tek_keys(spi)], ..KeyDownload::default() };
         (policy, keys)
     };
     let (policy, keys) = tek(Spi(0x1001));
     server.push_keys(&group::kek(group::KEK), 1, &policy, &keys);
-    let policy = GroupPolicy {
-        kek: Some(group::kek_policy(new, hash)),
-        ..GroupPolicy::default()
-    };
-    let keys = KeyDownload {
-        kek: Some(group::kek_keys(new, true)),
-        ..KeyDownload::default()
-    };
+    let policy = GroupPolicy { kek: Some(group::kek_policy(new, hash)), ..GroupPolicy::default() };
+    let keys = KeyDownload { kek: Some(group::kek_keys(new, true)), ..KeyDownload::default() };
     server.push_keys(&group::kek(group::KEK), 2, &policy, &keys);
     let (policy, keys) = tek(Spi(0x1002));
     server.push_keys(&group::kek(new), 1, &policy, &keys);
     let deletes = [Delete::Teks(vec![group::TEK])];
-    let message = PushMessage {
-        sequence: 2,
-        deletes: &deletes,
-        update: None,
-    };
+    let message = PushMessage { sequence: 2, deletes: &deletes, update: None };
     server.push(&group::kek(new), &message);
 }

@@ -12,17 +12,9 @@ use crate::network::{MEMBER, Network, Process, SERVER};
 
 /// Starts `probe.py` as `role`.
 fn start(network: &Network, role: &str, quirks: &[&str]) -> Process {
-    let (local, remote) = if role == "member" {
-        (MEMBER, SERVER)
-    } else {
-        (SERVER, MEMBER)
-    };
+    let (local, remote) = if role == "member" { (MEMBER, SERVER) } else { (SERVER, MEMBER) };
     let (local_arg, remote_arg) = (local.to_string(), remote.to_string());
-    network.start(
-        local,
-        "probe.py",
-        &[&[role, &local_arg, &remote_arg], quirks].concat(),
-    )
+    network.start(local, "probe.py", &[&[role, &local_arg, &remote_arg], quirks].concat())
 }
 
 fn assert_script_passed(process: &Process, quirks: &[&str], exit_success: Option<bool>) {
@@ -36,17 +28,7 @@ fn assert_script_passed(process: &Process, quirks: &[&str], exit_success: Option
 fn interoperates_with_member_quirks() {
     let cases: [(&[&str], &[u16]); 3] = [
         (&[], &[1]),
-        (
-            &[
-                "several",
-                "nat-d",
-                "port",
-                "sender-ids",
-                "unknown-group",
-                "twice",
-            ],
-            &[3],
-        ),
+        (&["several", "nat-d", "port", "sender-ids", "unknown-group", "twice"], &[3]),
         (&["basic", "identity-port", "again", "leave"], &[1, 1]),
     ];
     let serve = |quirks: &[&str], registered: &[u16]| {
@@ -57,14 +39,9 @@ fn interoperates_with_member_quirks() {
         assert_eq!(server.registered, registered);
         for sequence in [1, 2] {
             let spi = Spi(0x1000 + sequence);
-            let policy = GroupPolicy {
-                teks: vec![group::tek_policy(spi)],
-                ..GroupPolicy::default()
-            };
-            let keys = KeyDownload {
-                teks: vec![group::tek_keys(spi)],
-                ..KeyDownload::default()
-            };
+            let policy =
+                GroupPolicy { teks: vec![group::tek_policy(spi)], ..GroupPolicy::default() };
+            let keys = KeyDownload { teks: vec![group::tek_keys(spi)], ..KeyDownload::default() };
             server.push_keys(&group::kek(group::KEK), sequence, &policy, &keys);
         }
         assert_eq!(server.closed, usize::from(quirks.contains(&"leave")));
@@ -87,9 +64,7 @@ fn interoperates_with_member_quirks() {
 fn interoperates_with_key_server_quirks() {
     let cases: [&[&str]; 4] = [
         &[],
-        &[
-            "two", "basic", "private", "der-bits", "raw-hash", "from-0", "short-id",
-        ],
+        &["two", "basic", "private", "der-bits", "raw-hash", "from-0", "short-id"],
         &["unicast", "minimal", "no-bits", "padded-length"],
         &["no-ack"],
     ];

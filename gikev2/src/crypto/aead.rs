@@ -151,11 +151,7 @@ impl AeadKey {
         bytes: &mut Vec<u8>,
     ) -> Result<(), AeadError> {
         self.key
-            .seal_in_place_append_tag(
-                self.build_nonce(iv),
-                aead::Aad::from(associated_data),
-                bytes,
-            )
+            .seal_in_place_append_tag(self.build_nonce(iv), aead::Aad::from(associated_data), bytes)
             .map_err(|_| AeadError::TooLong)
     }
 
@@ -172,9 +168,7 @@ impl AeadKey {
     ) -> Result<Zeroizing<Vec<u8>>, OpenError> {
         let mut bytes = Zeroizing::new(sealed.to_vec());
         let aad = aead::Aad::from(associated_data);
-        let opened = self
-            .key
-            .open_in_place(self.build_nonce(iv), aad, &mut bytes);
+        let opened = self.key.open_in_place(self.build_nonce(iv), aad, &mut bytes);
         let length = opened.map_err(|_| OpenError)?.len();
         bytes.truncate(length);
         Ok(bytes)

@@ -64,9 +64,7 @@ impl TrustAnchors {
             let certificate = parse_certificate(&der, position)?;
             check_ca_usage(&certificate, 0)?;
             parse_public_key(&certificate)?;
-            anchors
-                .key_hashes
-                .extend_from_slice(&sha1(&[certificate.public_key().raw]));
+            anchors.key_hashes.extend_from_slice(&sha1(&[certificate.public_key().raw]));
             anchors.anchors.push(der);
         }
         Ok(anchors)
@@ -89,9 +87,7 @@ impl TrustAnchors {
 
     fn parse_anchors(&self) -> Result<Vec<X509Certificate<'_>>, CertificateError> {
         let anchors = self.anchors.iter().enumerate();
-        anchors
-            .map(|(position, der)| parse_certificate(der, position))
-            .collect()
+        anchors.map(|(position, der)| parse_certificate(der, position)).collect()
     }
 
     /// Returns the concatenated SHA-1 hashes of each CA's SubjectPublicKeyInfo, for a CERTREQ
@@ -104,9 +100,7 @@ impl TrustAnchors {
     /// (RFC 2408 §3.10).
     pub fn ca_subjects(&self) -> Vec<Vec<u8>> {
         let anchors = self.anchors.iter();
-        anchors
-            .filter_map(|der| parse_subject_der(der).ok())
-            .collect()
+        anchors.filter_map(|der| parse_subject_der(der).ok()).collect()
     }
 
     /// Builds and validates a path from `chain` (leaf first, the rest in any order) to a trust
@@ -145,14 +139,10 @@ impl TrustAnchors {
                 return build_peer_certificate(leaf, not_after);
             }
             let intermediates = certificates.iter().skip(1);
-            let Some(issuer) = intermediates
-                .clone()
-                .find(|candidate| is_issuer_of(candidate, current))
+            let Some(issuer) =
+                intermediates.clone().find(|candidate| is_issuer_of(candidate, current))
             else {
-                return Err(build_issuer_error(
-                    current,
-                    anchors.iter().chain(intermediates),
-                ));
+                return Err(build_issuer_error(current, anchors.iter().chain(intermediates)));
             };
             check_ca_usage(issuer, depth)?;
             self.check_name_constraints_and_revocation(issuer, &path)?;

@@ -68,13 +68,7 @@ impl Curve {
             KeyExchangeMethod::ECP_384 => (&agreement::ECDH_P384, 48, 96, true),
             _ => return None,
         };
-        Some(Self {
-            method,
-            algorithm,
-            private_length,
-            public_length,
-            has_point_prefix,
-        })
+        Some(Self { method, algorithm, private_length, public_length, has_point_prefix })
     }
 
     /// Generates a random private key. Retries if the scalar is zero or not below the curve order.
@@ -93,9 +87,8 @@ impl Curve {
     }
 
     fn public_value(self, key: &PrivateKey) -> Result<Vec<u8>, KeyExchangeError> {
-        let public = key
-            .compute_public_key()
-            .map_err(|_| KeyExchangeError::Entropy(self.method))?;
+        let public =
+            key.compute_public_key().map_err(|_| KeyExchangeError::Entropy(self.method))?;
         let prefix = usize::from(self.has_point_prefix);
         Ok(public.as_ref().get(prefix..).unwrap_or_default().to_vec())
     }
@@ -130,11 +123,7 @@ fn check_public_value_length(
     if value.len() == expected {
         return Ok(());
     }
-    Err(KeyExchangeError::Length {
-        method,
-        expected,
-        found: value.len(),
-    })
+    Err(KeyExchangeError::Length { method, expected, found: value.len() })
 }
 
 /// Returns whether the key exchange method is supported.

@@ -31,9 +31,7 @@ const fn rsa_pss_algorithm_identifier(hash: u8, salt: u8) -> [u8; 67] {
 
 /// Returns the DER AlgorithmIdentifier of ECDSA with a SHA-2 hash (RFC 7427 A.3).
 const fn ecdsa_algorithm_identifier(hash: u8) -> [u8; 12] {
-    [
-        0x30, 0x0a, 0x06, 0x08, 0x2a, 0x86, 0x48, 0xce, 0x3d, 0x04, 0x03, hash,
-    ]
+    [0x30, 0x0a, 0x06, 0x08, 0x2a, 0x86, 0x48, 0xce, 0x3d, 0x04, 0x03, hash]
 }
 
 /// DER AlgorithmIdentifier of Ed25519 (RFC 8420 §2).
@@ -88,17 +86,13 @@ impl SignatureAlgorithm {
 
     /// Returns the algorithm whose AlgorithmIdentifier is exactly `der`, or `None` if unsupported.
     pub fn from_algorithm_identifier(der: &[u8]) -> Option<Self> {
-        Self::ALL
-            .into_iter()
-            .find(|algorithm| algorithm.algorithm_identifier() == der)
+        Self::ALL.into_iter().find(|algorithm| algorithm.algorithm_identifier() == der)
     }
 
     /// Parses the AlgorithmIdentifier at the start of `der` and ignores trailing bytes. At most one
     /// algorithm can match, because no DER value is a prefix of another.
     pub(super) fn from_der_prefix(der: &[u8]) -> Option<Self> {
-        Self::ALL
-            .into_iter()
-            .find(|algorithm| der.starts_with(algorithm.algorithm_identifier()))
+        Self::ALL.into_iter().find(|algorithm| der.starts_with(algorithm.algorithm_identifier()))
     }
 
     /// Returns the ID of this signature algorithm's hash function. Before signing, check that the
@@ -216,10 +210,7 @@ impl PrivateKey {
         if bits < MIN_RSA_BITS {
             return Err(SignatureError::WeakKey { bits });
         }
-        Self::new(
-            SigningKeyPair::Rsa(Box::new(key)),
-            SignatureAlgorithm::RsaPssSha256,
-        )
+        Self::new(SigningKeyPair::Rsa(Box::new(key)), SignatureAlgorithm::RsaPssSha256)
     }
 
     fn new(key: SigningKeyPair, algorithm: SignatureAlgorithm) -> Result<Self, SignatureError> {
@@ -228,18 +219,12 @@ impl PrivateKey {
             SigningKeyPair::Ecdsa(key) => encode_spki(key.public_key()),
             SigningKeyPair::Ed25519(key) => encode_spki(key.public_key()),
         }?;
-        Ok(Self {
-            key,
-            algorithm,
-            spki,
-        })
+        Ok(Self { key, algorithm, spki })
     }
 }
 
 fn encode_spki<K: AsDer<PublicKeyX509Der<'static>>>(key: &K) -> Result<Vec<u8>, SignatureError> {
-    key.as_der()
-        .map(|der| der.as_ref().to_vec())
-        .map_err(|_| SignatureError::PrivateKey)
+    key.as_der().map(|der| der.as_ref().to_vec()).map_err(|_| SignatureError::PrivateKey)
 }
 
 impl Signer for PrivateKey {

@@ -82,9 +82,7 @@ impl CertificateCredentials {
     /// the same error.
     pub fn verify_own_chain(&self, unix_time: u64) -> Result<(), CertificateError> {
         let chain: Vec<&[u8]> = self.chain.iter().map(Vec::as_slice).collect();
-        self.trust_anchors
-            .verify_chain(&chain, unix_time)
-            .map(|_| ())
+        self.trust_anchors.verify_chain(&chain, unix_time).map(|_| ())
     }
 
     /// Returns a CERTREQ payload that lists the trusted CAs.
@@ -164,10 +162,7 @@ impl AuthContext<'_> {
         };
         let mut bytes = Zeroizing::new(message.clone());
         bytes.extend_from_slice(nonce);
-        let mac = self
-            .schedule
-            .prf()
-            .compute(self.schedule.auth_payload_key(sender), &[identity]);
+        let mac = self.schedule.prf().compute(self.schedule.auth_payload_key(sender), &[identity]);
         bytes.extend_from_slice(mac.as_bytes());
         bytes.extend_from_slice(&self.schedule.intermediate_auth_data(self.message_id));
         bytes
@@ -181,10 +176,7 @@ impl AuthContext<'_> {
     ) -> Secret {
         let prf = self.schedule.prf();
         let padded = prf.compute(key.as_bytes(), &[PSK_AUTH_KEY_PAD]);
-        prf.compute(
-            padded.as_bytes(),
-            &[&self.build_signed_bytes(sender, identity)],
-        )
+        prf.compute(padded.as_bytes(), &[&self.build_signed_bytes(sender, identity)])
     }
 
     /// Creates the AUTH payload for pre-shared key authentication.
@@ -195,9 +187,7 @@ impl AuthContext<'_> {
         key: &Secret,
     ) -> Authentication {
         Authentication::SharedKey(
-            self.compute_psk_auth_data(sender, &identity.encode_body(), key)
-                .as_bytes()
-                .to_vec(),
+            self.compute_psk_auth_data(sender, &identity.encode_body(), key).as_bytes().to_vec(),
         )
     }
 
@@ -239,10 +229,7 @@ impl AuthContext<'_> {
             algorithm_identifier: algorithm.algorithm_identifier().to_vec(),
             signature: signature.map_err(|_| AuthenticationError::CannotSign)?,
         };
-        let chain = credentials
-            .chain
-            .iter()
-            .map(|der| Certificate::from_x509_der(der));
+        let chain = credentials.chain.iter().map(|der| Certificate::from_x509_der(der));
         Ok((chain.map(Payload::Certificate).collect(), authentication))
     }
 
@@ -256,10 +243,8 @@ impl AuthContext<'_> {
         anchors: &TrustAnchors,
         unix_time: u64,
     ) -> Result<PeerCertificate, AuthenticationError> {
-        let Some(Authentication::Signature {
-            algorithm_identifier,
-            signature,
-        }) = &message.authentication
+        let Some(Authentication::Signature { algorithm_identifier, signature }) =
+            &message.authentication
         else {
             return Err(AuthenticationError::Missing);
         };

@@ -31,16 +31,9 @@ impl CookieGenerator {
     /// Creates a cookie generator with a random secret. `lifetime` is the interval between secret
     /// rotations.
     pub(crate) fn new(now: Instant, lifetime: Duration, entropy: &mut dyn Entropy) -> Self {
-        let current = CookieSecret {
-            version: 0,
-            secret: Secret::random(COOKIE_SECRET_LENGTH, entropy),
-        };
-        Self {
-            current,
-            previous: None,
-            lifetime,
-            next_rotation: now + lifetime,
-        }
+        let current =
+            CookieSecret { version: 0, secret: Secret::random(COOKIE_SECRET_LENGTH, entropy) };
+        Self { current, previous: None, lifetime, next_rotation: now + lifetime }
     }
 
     /// Rotates the secret if it has expired. Cheap to call often.
@@ -50,10 +43,7 @@ impl CookieGenerator {
         }
         let stale = now >= self.next_rotation + self.lifetime;
         let version = self.current.version.wrapping_add(1);
-        let fresh = CookieSecret {
-            version,
-            secret: Secret::random(COOKIE_SECRET_LENGTH, entropy),
-        };
+        let fresh = CookieSecret { version, secret: Secret::random(COOKIE_SECRET_LENGTH, entropy) };
         let previous = std::mem::replace(&mut self.current, fresh);
         self.previous = (!stale).then_some(previous);
         self.next_rotation = now + self.lifetime;

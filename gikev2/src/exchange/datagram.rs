@@ -29,11 +29,7 @@ pub fn add_non_esp_marker(local: SocketAddr, remote: SocketAddr, message: Vec<u8
 impl crate::Transmit {
     /// Wraps an IKE message, and adds the non-ESP marker if the ports require it.
     pub fn ike(local: SocketAddr, remote: SocketAddr, message: Vec<u8>) -> Self {
-        Self {
-            local,
-            remote,
-            payload: add_non_esp_marker(local, remote, message),
-        }
+        Self { local, remote, payload: add_non_esp_marker(local, remote, message) }
     }
 }
 
@@ -77,11 +73,7 @@ impl ReplyPath {
         datagram: &[u8],
     ) -> Option<(Self, &[u8])> {
         let message = strip_non_esp_marker(local, remote, datagram)?;
-        let reply_path = Self {
-            local,
-            remote,
-            has_marker: message.len() != datagram.len(),
-        };
+        let reply_path = Self { local, remote, has_marker: message.len() != datagram.len() };
         Some((reply_path, message))
     }
 
@@ -89,16 +81,9 @@ impl ReplyPath {
     /// one.
     pub fn build_reply(self, message: Vec<u8>) -> Transmit {
         let Self { local, remote, .. } = self;
-        let payload = if self.has_marker {
-            add_non_esp_marker(local, remote, message)
-        } else {
-            message
-        };
-        Transmit {
-            local,
-            remote,
-            payload,
-        }
+        let payload =
+            if self.has_marker { add_non_esp_marker(local, remote, message) } else { message };
+        Transmit { local, remote, payload }
     }
 }
 
@@ -112,10 +97,7 @@ mod tests {
 
     #[test]
     fn only_port_4500_carries_the_marker() {
-        assert_eq!(
-            add_non_esp_marker(address(848), address(848), vec![1, 2]),
-            vec![1, 2]
-        );
+        assert_eq!(add_non_esp_marker(address(848), address(848), vec![1, 2]), vec![1, 2]);
         assert_eq!(
             add_non_esp_marker(address(4500), address(31_000), vec![1]),
             vec![0, 0, 0, 0, 1]
@@ -124,10 +106,7 @@ mod tests {
             add_non_esp_marker(address(31_000), address(4500), vec![1]),
             vec![0, 0, 0, 0, 1]
         );
-        assert_eq!(
-            strip_non_esp_marker(address(848), address(848), &[1, 2]),
-            Some(&[1u8, 2][..])
-        );
+        assert_eq!(strip_non_esp_marker(address(848), address(848), &[1, 2]), Some(&[1u8, 2][..]));
         assert_eq!(
             strip_non_esp_marker(address(4500), address(9), &[0, 0, 0, 0, 1]),
             Some(&[1u8][..])
@@ -138,10 +117,7 @@ mod tests {
     fn esp_and_keep_alives_are_not_ike() {
         let (local, remote) = (address(4500), address(31_000));
         assert_eq!(strip_non_esp_marker(local, remote, &[0xff]), None);
-        assert_eq!(
-            strip_non_esp_marker(local, remote, &[0xc0, 0xff, 0xee, 1, 0, 0]),
-            None
-        );
+        assert_eq!(strip_non_esp_marker(local, remote, &[0xc0, 0xff, 0xee, 1, 0, 0]), None);
         assert_eq!(strip_non_esp_marker(local, remote, &[]), None);
     }
 }

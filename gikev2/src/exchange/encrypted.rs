@@ -43,10 +43,7 @@ pub(crate) fn decrypt_and_unpad(
     let (iv, sealed) = body.split_first_chunk::<IV_LENGTH>().ok_or(OpenError)?;
     let mut bytes = key.open(*iv, associated_data, sealed)?;
     let pad_length = usize::from(*bytes.last().ok_or(OpenError)?);
-    let chain_length = bytes
-        .len()
-        .checked_sub(pad_length.saturating_add(1))
-        .ok_or(OpenError)?;
+    let chain_length = bytes.len().checked_sub(pad_length.saturating_add(1)).ok_or(OpenError)?;
     bytes.truncate(chain_length);
     Ok(bytes)
 }
@@ -91,14 +88,8 @@ pub fn seal_fragment(
             expected: "1 to total fragments",
         });
     }
-    let first_inner = if position.number == 1 {
-        first_inner
-    } else {
-        PayloadType::NONE
-    };
-    let length = chunk
-        .len()
-        .saturating_add(ENCRYPTED_PAYLOAD_OVERHEAD + FRAGMENT_NUMBERS_LENGTH);
+    let first_inner = if position.number == 1 { first_inner } else { PayloadType::NONE };
+    let length = chunk.len().saturating_add(ENCRYPTED_PAYLOAD_OVERHEAD + FRAGMENT_NUMBERS_LENGTH);
     let head = [first_inner.0, 0];
     let mut message = encode_headers(header, PayloadType::ENCRYPTED_FRAGMENT, head, length)?;
     message.extend_from_slice(&position.number.to_be_bytes());
@@ -121,10 +112,7 @@ fn encode_headers(
         PayloadType::ENCRYPTED => "SK payload",
         _ => "SKF payload",
     };
-    let header = Header {
-        next_payload,
-        ..*header
-    };
+    let header = Header { next_payload, ..*header };
     let header = header.to_bytes(length.saturating_add(HEADER_LENGTH))?;
     let length = length_to_u16(field, length)?.to_be_bytes();
     Ok([&header[..], &head, &length].concat())
@@ -138,16 +126,14 @@ pub(crate) fn pad_and_encrypt(
     iv: [u8; IV_LENGTH],
     plaintext: &[u8],
 ) -> Result<(), WriteError> {
-    let mut padded = Zeroizing::new(Vec::with_capacity(
-        plaintext.len().saturating_add(1 + ICV_LENGTH),
-    ));
+    let mut padded =
+        Zeroizing::new(Vec::with_capacity(plaintext.len().saturating_add(1 + ICV_LENGTH)));
     padded.extend_from_slice(plaintext);
     padded.push(0);
-    key.seal(iv, message, &mut padded)
-        .map_err(|_| WriteError::Invalid {
-            field: "plaintext of an encrypted payload",
-            expected: "shorter than the cipher's limit",
-        })?;
+    key.seal(iv, message, &mut padded).map_err(|_| WriteError::Invalid {
+        field: "plaintext of an encrypted payload",
+        expected: "shorter than the cipher's limit",
+    })?;
     message.extend_from_slice(&iv);
     message.extend_from_slice(&padded);
     Ok(())

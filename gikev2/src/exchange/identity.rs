@@ -15,10 +15,7 @@ pub struct IdentityPattern {
 impl IdentityPattern {
     /// Creates a pattern for identities of type `id_type`.
     pub fn new(id_type: IdType, pattern: impl Into<Vec<u8>>) -> Self {
-        Self {
-            id_type,
-            pattern: pattern.into(),
-        }
+        Self { id_type, pattern: pattern.into() }
     }
 
     /// Returns whether `identity` matches the pattern.
@@ -49,10 +46,7 @@ mod tests {
     use super::*;
 
     fn fqdn(text: &str) -> Identification {
-        Identification {
-            id_type: IdType::FQDN,
-            data: text.as_bytes().to_vec(),
-        }
+        Identification { id_type: IdType::FQDN, data: text.as_bytes().to_vec() }
     }
 
     #[test]

@@ -64,11 +64,7 @@ pub(crate) fn wrap_with_default_key(
     key_id: u32,
     key: &Secret,
 ) -> Result<WrappedKey, WrapError> {
-    Ok(WrappedKey {
-        key_id,
-        kwk_id: 0,
-        encrypted: wrap::wrap(default_key, key.as_bytes())?,
-    })
+    Ok(WrappedKey { key_id, kwk_id: 0, encrypted: wrap::wrap(default_key, key.as_bytes())? })
 }
 
 /// Builds a Key Download (KD) payload.
@@ -84,11 +80,7 @@ pub(crate) fn build_key_download<'a>(
 ) -> Result<KeyDownload, WrapError> {
     let mut bags = Vec::new();
     if let Some((spi, sa_keys)) = rekey {
-        bags.push(KeyBag::Rekey(RekeyKeyBag {
-            spi,
-            sa_keys,
-            unknown: Vec::new(),
-        }));
+        bags.push(KeyBag::Rekey(RekeyKeyBag { spi, sa_keys, unknown: Vec::new() }));
     }
     for (spi, key) in data {
         bags.push(KeyBag::Data(DataKeyBag {
@@ -121,12 +113,7 @@ mod tests {
             Transform::new_sequence_numbers(SequenceNumbersId::UNSPECIFIED_32),
         ];
         let gsa = GroupSecurityAssociation {
-            policies: vec![SaPolicy::Data(DataSaPolicy::new_esp(
-                Spi(256),
-                any,
-                any,
-                transforms,
-            ))],
+            policies: vec![SaPolicy::Data(DataSaPolicy::new_esp(Spi(256), any, any, transforms))],
             group_wide: None,
         };
         let encrypted = wrap::wrap(&default_key, &[5; 36]).expect("a wrapped key");
@@ -134,11 +121,7 @@ mod tests {
             bags: vec![KeyBag::Data(DataKeyBag {
                 protocol: ProtocolId::ESP,
                 spi: Spi(256),
-                sa_key: WrappedKey {
-                    key_id: 0,
-                    kwk_id,
-                    encrypted: encrypted.clone(),
-                },
+                sa_key: WrappedKey { key_id: 0, kwk_id, encrypted: encrypted.clone() },
                 unknown: Vec::new(),
             })],
         };

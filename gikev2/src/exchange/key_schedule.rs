@@ -69,22 +69,13 @@ impl KeySchedule {
             AeadAlgorithm::from_id(suite.encryption, suite.key_bits).ok_or(DerivationError)?;
         let keys =
             IkeSaKeys::derive_initial_keys(prf, aead, &init_params.key_derivation_seed(), shared)?;
-        Ok(Self {
-            role,
-            suite,
-            init_params,
-            prf,
-            keys,
-            next_iv: 1,
-            int_auth: [None, None],
-        })
+        Ok(Self { role, suite, init_params, prf, keys, next_iv: 1, int_auth: [None, None] })
     }
 
     /// Rederives all keys with the shared secret of an additional key exchange.
     pub(crate) fn update_keys(&mut self, shared: &Secret) -> Result<(), DerivationError> {
-        self.keys = self
-            .keys
-            .derive_updated_keys(&self.init_params.key_derivation_seed(), shared)?;
+        self.keys =
+            self.keys.derive_updated_keys(&self.init_params.key_derivation_seed(), shared)?;
         Ok(())
     }
 
@@ -222,7 +213,6 @@ impl KeySchedule {
     /// Derives the key that authenticates the member's rekey acknowledgements. Each registration
     /// has its own key.
     pub(crate) fn derive_acknowledgement_key(&self) -> Result<Secret, DerivationError> {
-        self.keys
-            .derive_from_sk_d(ACKNOWLEDGEMENT_KEY_LABEL, ACKNOWLEDGEMENT_KEY_LENGTH)
+        self.keys.derive_from_sk_d(ACKNOWLEDGEMENT_KEY_LABEL, ACKNOWLEDGEMENT_KEY_LENGTH)
     }
 }

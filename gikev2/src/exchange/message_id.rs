@@ -73,16 +73,10 @@ mod tests {
     fn only_the_next_and_the_last_request_are_inside_the_window() {
         let mut window = ReceiveWindow::starting_at(1);
         assert_eq!(window.classify_message_id(1), MessageIdStatus::Next);
-        assert_eq!(
-            window.classify_message_id(0),
-            MessageIdStatus::Retransmitted
-        );
+        assert_eq!(window.classify_message_id(0), MessageIdStatus::Retransmitted);
         window.advance();
         assert_eq!(window.classify_message_id(0), MessageIdStatus::Outside);
-        assert_eq!(
-            window.classify_message_id(1),
-            MessageIdStatus::Retransmitted
-        );
+        assert_eq!(window.classify_message_id(1), MessageIdStatus::Retransmitted);
         assert_eq!(window.classify_message_id(2), MessageIdStatus::Next);
         assert_eq!(window.classify_message_id(3), MessageIdStatus::Outside);
     }

@@ -66,10 +66,8 @@ pub(crate) fn detect_nat(
     let matches = |notify_type, address| {
         let expected =
             compute_nat_detection_hash(header.initiator_spi, header.responder_spi, address);
-        let mut seen = notifies
-            .iter()
-            .filter(|notify| notify.notify_type == notify_type)
-            .peekable();
+        let mut seen =
+            notifies.iter().filter(|notify| notify.notify_type == notify_type).peekable();
         seen.peek().is_none() || seen.any(|notify| notify.data == expected)
     };
     NatDetection {
@@ -89,10 +87,7 @@ mod tests {
     fn hash_matches_test_vector() {
         let address = SocketAddr::from(([192, 0, 2, 21], 500));
         let expected = hex::decode("5341d416222960f3d8bc1a5da6589eddd861136f").expect("hex");
-        assert_eq!(
-            compute_nat_detection_hash(INITIATOR, IkeSpi::ZERO, address).to_vec(),
-            expected
-        );
+        assert_eq!(compute_nat_detection_hash(INITIATOR, IkeSpi::ZERO, address).to_vec(), expected);
     }
 
     #[test]
@@ -119,24 +114,15 @@ mod tests {
         let seen = |local, remote| detect_nat(&header, local, remote, &notifies);
         assert_eq!(
             seen(server, member),
-            NatDetection {
-                peer_behind_nat: false,
-                local_behind_nat: false
-            }
+            NatDetection { peer_behind_nat: false, local_behind_nat: false }
         );
         assert_eq!(
             seen(server, translated),
-            NatDetection {
-                peer_behind_nat: true,
-                local_behind_nat: false
-            }
+            NatDetection { peer_behind_nat: true, local_behind_nat: false }
         );
         assert_eq!(
             seen(translated, member),
-            NatDetection {
-                peer_behind_nat: false,
-                local_behind_nat: true
-            }
+            NatDetection { peer_behind_nat: false, local_behind_nat: true }
         );
         assert!(!detect_nat(&header, server, member, &[]).is_nat_detected());
     }

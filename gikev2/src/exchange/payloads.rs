@@ -40,9 +40,7 @@ impl Payloads {
     /// Parses `chain` and groups its payloads by type. `private` determines whether getvpn's
     /// protocol extensions are decoded.
     pub(crate) fn parse(chain: &PayloadChain, private: PrivateUseMode) -> Result<Self, ParseError> {
-        chain
-            .parse_with_private_use_mode(private)
-            .and_then(Self::group_by_type)
+        chain.parse_with_private_use_mode(private).and_then(Self::group_by_type)
     }
 
     /// Groups `payloads` by type.
@@ -106,9 +104,7 @@ impl Payloads {
 
     /// Returns the first notification of the given type.
     pub(crate) fn find_notify(&self, notify_type: NotifyType) -> Option<&Notify> {
-        self.notifies
-            .iter()
-            .find(|notify| notify.notify_type == notify_type)
+        self.notifies.iter().find(|notify| notify.notify_type == notify_type)
     }
 
     /// Returns whether a notification of the given type is present.
@@ -118,17 +114,13 @@ impl Payloads {
 
     /// Returns the first error notification.
     pub(crate) fn find_error_notify(&self) -> Option<&Notify> {
-        self.notifies
-            .iter()
-            .find(|notify| notify.notify_type.is_error())
+        self.notifies.iter().find(|notify| notify.notify_type.is_error())
     }
 
     /// Returns the signature hash algorithms that the peer supports (RFC 7427 §4).
     pub(crate) fn signature_hashes(&self) -> Vec<HashAlgorithmId> {
         let notify = self.find_notify(NotifyType::SIGNATURE_HASH_ALGORITHMS);
-        notify
-            .and_then(Notify::parse_signature_hash_algorithms)
-            .unwrap_or_default()
+        notify.and_then(Notify::parse_signature_hash_algorithms).unwrap_or_default()
     }
 
     /// Returns whether the peer sent the getvpn Vendor ID, which signals support for getvpn's

@@ -38,10 +38,7 @@ pub(crate) fn validate_gsa(
     }
     // Reject transport mode, because a gateway supports only tunnel mode. Tunnel mode is the
     // default for data SAs (RFC 9838 §2.3.4).
-    if notifies
-        .iter()
-        .any(|notify| notify.notify_type == NotifyType::USE_TRANSPORT_MODE)
-    {
+    if notifies.iter().any(|notify| notify.notify_type == NotifyType::USE_TRANSPORT_MODE) {
         return Err("the data SAs are in transport mode, but only tunnel mode is supported");
     }
     if let Some(policy) = gsa.rekey_sa_policy() {
@@ -54,10 +51,7 @@ pub(crate) fn validate_gsa(
         }
         validate_data_sa_policy(policy, exchange, gsa.rekey_sa_policy().is_some())?;
     }
-    let bits = gsa
-        .group_wide
-        .as_ref()
-        .and_then(|policy| policy.sender_id_bits);
+    let bits = gsa.group_wide.as_ref().and_then(|policy| policy.sender_id_bits);
     match bits {
         Some(_) if exchange != GsaExchangeKind::Registration => {
             Err("unexpected GWP_SENDER_ID_BITS in a rekey: it is only allowed in a registration")
@@ -76,10 +70,7 @@ fn validate_rekey_sa_policy(
     if policy.spi.initiator_half().is_zero() || policy.spi.responder_half().is_zero() {
         return Err("invalid Rekey SA SPI: its first or last 8 bytes are all zero");
     }
-    if !is_valid_lifetime(
-        policy.lifetime_seconds,
-        exchange != GsaExchangeKind::InbandRekey,
-    ) {
+    if !is_valid_lifetime(policy.lifetime_seconds, exchange != GsaExchangeKind::InbandRekey) {
         return Err("the Rekey SA has no lifetime");
     }
     if exchange == GsaExchangeKind::InbandRekey
@@ -184,9 +175,8 @@ pub(crate) fn rekey_sa_cipher(policy: &RekeySaPolicy) -> Result<AeadAlgorithm, P
         .transform(TransformType::ENCRYPTION)
         .and_then(AeadAlgorithm::from_transform)
         .ok_or("the Rekey SA's cipher is not supported")?;
-    let key_wrap = policy
-        .transform(TransformType::KEY_WRAP)
-        .map(|transform| KeyWrapId(transform.id));
+    let key_wrap =
+        policy.transform(TransformType::KEY_WRAP).map(|transform| KeyWrapId(transform.id));
     if key_wrap != Some(KEY_WRAP_ALGORITHM) {
         return Err("the Rekey SA's key wrap algorithm is not KW_5649_256");
     }
@@ -210,17 +200,10 @@ pub(crate) fn data_sa_cipher(policy: &DataSaPolicy) -> Result<AeadAlgorithm, Pol
     }
     let cipher = policy.transform(TransformType::ENCRYPTION);
     // Only data SAs can have pair keys.
-    if cipher
-        == Some(&Transform::new_encryption(
-            EncryptionId::AES_GCM_16_PAIRS,
-            Some(256),
-        ))
-    {
+    if cipher == Some(&Transform::new_encryption(EncryptionId::AES_GCM_16_PAIRS, Some(256))) {
         return Ok(AeadAlgorithm::AesGcm256);
     }
-    cipher
-        .and_then(AeadAlgorithm::from_transform)
-        .ok_or("a data SA's cipher is not supported")
+    cipher.and_then(AeadAlgorithm::from_transform).ok_or("a data SA's cipher is not supported")
 }
 
 #[cfg(test)]
@@ -235,26 +218,14 @@ mod tests {
         }
         const WRAP_KEY_TOO_SHORT: Result<(), PolicyOrKeyError> =
             Err("the wrapping key is shorter than the cipher key that it protects");
-        assert_eq!(
-            check_key_wrap_strength(KeyWrapId::KW_5649_128, AesGcm128),
-            Ok(())
-        );
-        assert_eq!(
-            check_key_wrap_strength(KeyWrapId::KW_5649_128, AesGcm256),
-            WRAP_KEY_TOO_SHORT
-        );
-        assert_eq!(
-            check_key_wrap_strength(KeyWrapId::KW_5649_192, AesGcm256),
-            WRAP_KEY_TOO_SHORT
-        );
+        assert_eq!(check_key_wrap_strength(KeyWrapId::KW_5649_128, AesGcm128), Ok(()));
+        assert_eq!(check_key_wrap_strength(KeyWrapId::KW_5649_128, AesGcm256), WRAP_KEY_TOO_SHORT);
+        assert_eq!(check_key_wrap_strength(KeyWrapId::KW_5649_192, AesGcm256), WRAP_KEY_TOO_SHORT);
         assert_eq!(
             check_key_wrap_strength(KeyWrapId::KW_5649_192, ChaCha20Poly1305),
             WRAP_KEY_TOO_SHORT
         );
         // An unknown key wrap algorithm is rejected.
-        assert_eq!(
-            check_key_wrap_strength(KeyWrapId(9), AesGcm128),
-            WRAP_KEY_TOO_SHORT
-        );
+        assert_eq!(check_key_wrap_strength(KeyWrapId(9), AesGcm128), WRAP_KEY_TOO_SHORT);
     }
 }

@@ -24,11 +24,8 @@ const SUPPORTED_CIPHERS: [(EncryptionId, Option<u16>); 3] = [
 ];
 
 /// Pseudorandom functions in order of preference.
-const SUPPORTED_PRFS: [PrfId; 3] = [
-    PrfId::HMAC_SHA2_256,
-    PrfId::HMAC_SHA2_384,
-    PrfId::HMAC_SHA2_512,
-];
+const SUPPORTED_PRFS: [PrfId; 3] =
+    [PrfId::HMAC_SHA2_256, PrfId::HMAC_SHA2_384, PrfId::HMAC_SHA2_512];
 
 /// The algorithms of one IKE SA.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -66,10 +63,8 @@ impl IkeSaAlgorithms {
 /// Standard IKEv2 peers do not know that transform type and reject such proposals. Set `childless`
 /// to support those peers too. The same key exchanges are then also offered without key wrap.
 pub(crate) fn build_offer(proposals: &[IkeProposal], childless: bool) -> Vec<Proposal> {
-    let mut offered: Vec<Vec<Transform>> = proposals
-        .iter()
-        .map(build_registration_transforms)
-        .collect();
+    let mut offered: Vec<Vec<Transform>> =
+        proposals.iter().map(build_registration_transforms).collect();
     if childless {
         let (hybrid, plain): (Vec<_>, Vec<_>) = proposals
             .iter()
@@ -77,10 +72,7 @@ pub(crate) fn build_offer(proposals: &[IkeProposal], childless: bool) -> Vec<Pro
             .partition(|choice| choice.additional_key_exchange().is_some());
         let groups = [hybrid, plain];
         offered.extend(
-            groups
-                .iter()
-                .filter(|it| !it.is_empty())
-                .map(|it| build_standard_ikev2_transforms(it)),
+            groups.iter().filter(|it| !it.is_empty()).map(|it| build_standard_ikev2_transforms(it)),
         );
     }
     offered
@@ -108,13 +100,9 @@ fn build_registration_transforms(proposal: &IkeProposal) -> Vec<Transform> {
 /// all supported ciphers and PRFs.
 fn build_standard_ikev2_transforms(choices: &[KeyExchangeChoice]) -> Vec<Transform> {
     let ciphers = SUPPORTED_CIPHERS.map(|(id, key_bits)| Transform::new_encryption(id, key_bits));
-    let mut transforms: Vec<Transform> = ciphers
-        .into_iter()
-        .chain(SUPPORTED_PRFS.map(Transform::new_prf))
-        .collect();
-    let methods = choices
-        .iter()
-        .map(|it| Transform::new_key_exchange(it.initial_key_exchange()));
+    let mut transforms: Vec<Transform> =
+        ciphers.into_iter().chain(SUPPORTED_PRFS.map(Transform::new_prf)).collect();
+    let methods = choices.iter().map(|it| Transform::new_key_exchange(it.initial_key_exchange()));
     let additional = choices.iter().filter_map(|it| it.additional_key_exchange());
     for transform in methods.chain(additional.map(Transform::new_additional_key_exchange)) {
         if !transforms.contains(&transform) {
@@ -153,12 +141,10 @@ pub(crate) fn select_proposal(
     };
     let registration = offered.iter().find_map(|proposal| {
         let accepted = criteria.proposals.iter();
-        accepted
-            .filter(|accepted| possible(accepted.key_exchange))
-            .find_map(|accepted| {
-                let (ciphers, prf) = (&SUPPORTED_CIPHERS[..1], [accepted.prf.id()]);
-                select_transforms(proposal, accepted.key_exchange, ciphers, &prf, true)
-            })
+        accepted.filter(|accepted| possible(accepted.key_exchange)).find_map(|accepted| {
+            let (ciphers, prf) = (&SUPPORTED_CIPHERS[..1], [accepted.prf.id()]);
+            select_transforms(proposal, accepted.key_exchange, ciphers, &prf, true)
+        })
     });
     registration.or_else(|| {
         KeyExchangeChoice::PREFERENCE_ORDER
@@ -193,14 +179,11 @@ fn select_transforms(
     let has = |transform_type: TransformType| {
         proposal.transforms_of_type(transform_type).next().is_some()
     };
-    let &(encryption, key_bits) = ciphers.iter().find(|(id, bits)| {
-        proposal
-            .transforms
-            .contains(&Transform::new_encryption(*id, *bits))
-    })?;
-    let prf = *prfs
+    let &(encryption, key_bits) = ciphers
         .iter()
-        .find(|prf| pick(TransformType::PSEUDORANDOM_FUNCTION, prf.0).is_some())?;
+        .find(|(id, bits)| proposal.transforms.contains(&Transform::new_encryption(*id, *bits)))?;
+    let prf =
+        *prfs.iter().find(|prf| pick(TransformType::PSEUDORANDOM_FUNCTION, prf.0).is_some())?;
     let method = choice.initial_key_exchange();
     pick(TransformType::KEY_EXCHANGE, method.0)?;
     let mut chosen = vec![
@@ -208,11 +191,8 @@ fn select_transforms(
         Transform::new_prf(prf),
         Transform::new_key_exchange(method),
     ];
-    let mut transform_types: Vec<TransformType> = proposal
-        .transforms
-        .iter()
-        .map(|transform| transform.transform_type)
-        .collect();
+    let mut transform_types: Vec<TransformType> =
+        proposal.transforms.iter().map(|transform| transform.transform_type).collect();
     transform_types.sort();
     transform_types.dedup();
     // A proposal has seven slots for additional key exchanges: the transform types ADDKE1 to ADDKE7
@@ -268,17 +248,11 @@ pub(crate) fn validate_chosen_proposal(
     response: &[Proposal],
 ) -> Option<IkeSaAlgorithms> {
     let [response] = response else { return None };
-    let offer = offered
-        .iter()
-        .find(|offer| offer.number == response.number)?;
+    let offer = offered.iter().find(|offer| offer.number == response.number)?;
     if response.protocol != ProtocolId::IKE || !response.spi.is_empty() {
         return None;
     }
-    if !response
-        .transforms
-        .iter()
-        .all(|transform| offer.transforms.contains(transform))
-    {
+    if !response.transforms.iter().all(|transform| offer.transforms.contains(transform)) {
         return None;
     }
     let at_most_one = |transform_type: TransformType| {

@@ -40,17 +40,11 @@ pub(crate) fn seal(
     chain: &PayloadChain,
     fragment_size: Option<usize>,
 ) -> Result<Vec<Vec<u8>>, WriteError> {
-    let message_len = chain
-        .bytes
-        .len()
-        .saturating_add(HEADER_LENGTH + ENCRYPTED_PAYLOAD_OVERHEAD);
+    let message_len = chain.bytes.len().saturating_add(HEADER_LENGTH + ENCRYPTED_PAYLOAD_OVERHEAD);
     let Some(size) = fragment_size.filter(|size| message_len > *size) else {
         return Ok(vec![encrypted::seal(header, key, iv(0), chain)?]);
     };
-    let chunk_len = size
-        .max(MIN_FRAGMENT_SIZE)
-        .saturating_sub(FRAGMENT_MESSAGE_OVERHEAD)
-        .max(1);
+    let chunk_len = size.max(MIN_FRAGMENT_SIZE).saturating_sub(FRAGMENT_MESSAGE_OVERHEAD).max(1);
     seal_fragments(header, key, iv, chain, chunk_len)
 }
 

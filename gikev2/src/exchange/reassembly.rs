@@ -191,11 +191,7 @@ mod tests {
         DecryptedFragment {
             message_id: 7,
             position: fragment_number(number, total),
-            first: if number == 1 {
-                PayloadType::NOTIFY
-            } else {
-                PayloadType::NONE
-            },
+            first: if number == 1 { PayloadType::NOTIFY } else { PayloadType::NONE },
             flags: if number == 1 { 5 } else { 0 },
             bytes: Zeroizing::new(bytes.to_vec()),
         }
@@ -205,15 +201,10 @@ mod tests {
     fn reassembles_out_of_order_using_first_fragment_header() {
         let now = Instant::now();
         let mut reassembly = ReassemblyBuffer::default();
-        assert!(
-            reassembly
-                .add_fragment(now, fragment(2, 3, b"de"))
-                .is_none()
-        );
+        assert!(reassembly.add_fragment(now, fragment(2, 3, b"de")).is_none());
         assert!(reassembly.add_fragment(now, fragment(3, 3, b"f")).is_none());
-        let (chain, flags) = reassembly
-            .add_fragment(now, fragment(1, 3, b"abc"))
-            .expect("complete");
+        let (chain, flags) =
+            reassembly.add_fragment(now, fragment(1, 3, b"abc")).expect("complete");
         assert_eq!(chain.bytes.as_slice(), b"abcdef");
         assert_eq!((chain.first, flags), (PayloadType::NOTIFY, 5));
         assert!(reassembly.deadline().is_none());
@@ -238,9 +229,7 @@ mod tests {
         assert!(reassembly.add_fragment(now, fragment(2, 3, b"b")).is_none());
         assert!(!reassembly.accepts_fragment(7, fragment_number(1, 2)));
         reassembly.add_fragment(now, fragment(3, 3, b"c"));
-        let (chain, _) = reassembly
-            .add_fragment(now, fragment(1, 3, b"a"))
-            .expect("complete");
+        let (chain, _) = reassembly.add_fragment(now, fragment(1, 3, b"a")).expect("complete");
         assert_eq!(chain.bytes.as_slice(), b"abc");
     }
 

@@ -110,10 +110,7 @@ impl OutstandingRequest {
     /// Sets the fallback for a low path MTU: the same request, split into small fragments. Later
     /// retransmissions include these fragments.
     pub(crate) fn with_small_fragments(self, small_fragments: Vec<Vec<u8>>) -> Self {
-        Self {
-            small_fragments,
-            ..self
-        }
+        Self { small_fragments, ..self }
     }
 
     /// Returns the datagrams to send in this attempt, without the non-ESP marker.
@@ -167,10 +164,7 @@ mod tests {
     #[test]
     fn backoff_grows_with_jitter_up_to_maximum() {
         let policy = RetransmissionPolicy::default();
-        assert_eq!(
-            policy.backoff_delay(0, &mut constant_entropy(0)),
-            Duration::from_millis(375)
-        );
+        assert_eq!(policy.backoff_delay(0, &mut constant_entropy(0)), Duration::from_millis(375));
         assert!(policy.backoff_delay(0, &mut constant_entropy(0xff)) <= Duration::from_millis(625));
         assert!(
             policy.backoff_delay(2, &mut constant_entropy(0))
@@ -181,18 +175,13 @@ mod tests {
 
     #[test]
     fn gives_up_after_max_retransmissions() {
-        let policy = RetransmissionPolicy {
-            max_retransmissions: 3,
-            ..RetransmissionPolicy::default()
-        };
+        let policy =
+            RetransmissionPolicy { max_retransmissions: 3, ..RetransmissionPolicy::default() };
         let mut entropy = constant_entropy(1);
         let mut outstanding = OutstandingRequest::new(
             vec![vec![1]],
             &policy,
-            &mut ExchangeContext {
-                now: Instant::now(),
-                entropy: &mut entropy,
-            },
+            &mut ExchangeContext { now: Instant::now(), entropy: &mut entropy },
         );
         let before = outstanding.deadline() - Duration::from_millis(1);
         assert_eq!(

@@ -74,15 +74,8 @@ fn pre_shared_key() -> Secret {
 #[test]
 fn psk_auth_matches_test_vector() {
     let schedule = schedule(Role::Responder);
-    let transcript = Transcript {
-        request: decode_hex(REQUEST),
-        response: decode_hex(RESPONSE),
-    };
-    let auth_context = AuthContext {
-        schedule: &schedule,
-        transcript: &transcript,
-        message_id: 1,
-    };
+    let transcript = Transcript { request: decode_hex(REQUEST), response: decode_hex(RESPONSE) };
+    let auth_context = AuthContext { schedule: &schedule, transcript: &transcript, message_id: 1 };
     let (member, server) = (
         Identification::from_fqdn("gm1.example.org"),
         Identification::from_fqdn("gcks.example.org"),
@@ -131,9 +124,7 @@ fn sealed_request_matches_test_vector() {
 
 #[test]
 fn default_key_wrap_key_matches_test_vector() {
-    let key = schedule(Role::Responder)
-        .derive_key_wrap_key()
-        .expect("derivable");
+    let key = schedule(Role::Responder).derive_key_wrap_key().expect("derivable");
     assert!(key.constant_time_eq(&decode_hex(
         "e7f24f3d5f40cdf0fd58326e692238dbd2ef94a023dbaa8bed776b0cb7e51fbb"
     )));
@@ -159,9 +150,7 @@ fn int_auth_matches_test_vector() {
             message_id,
         };
         let chain = PayloadChain::write(payloads).expect("a chain");
-        schedule
-            .update_intermediate_mac(sender, &header, 0, &chain)
-            .expect("short");
+        schedule.update_intermediate_mac(sender, &header, 0, &chain).expect("short");
         schedule.intermediate_auth_data(message_id + 1)
     };
     let ke = |data: &[u8]| {
@@ -171,10 +160,7 @@ fn int_auth_matches_test_vector() {
         })]
     };
     add_message(Role::Initiator, 1, &ke(&[0xde, 0xad, 0xbe, 0xef]));
-    assert_eq!(
-        add_message(Role::Responder, 1, &ke(&[0xca, 0xfe, 0xba, 0xbe])),
-        decode_hex(FIRST)
-    );
+    assert_eq!(add_message(Role::Responder, 1, &ke(&[0xca, 0xfe, 0xba, 0xbe])), decode_hex(FIRST));
     add_message(Role::Initiator, 2, &[]);
     assert_eq!(add_message(Role::Responder, 2, &[]), decode_hex(SECOND));
 }

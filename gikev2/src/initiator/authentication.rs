@@ -43,9 +43,7 @@ impl Initiator {
                     )
                     .map_err(InitiatorError::Authentication)?;
                 payloads.extend(certificates);
-                payloads.push(Payload::CertificateRequest(
-                    credentials.build_certificate_request(),
-                ));
+                payloads.push(Payload::CertificateRequest(credentials.build_certificate_request()));
                 authentication
             }
         };
@@ -56,11 +54,7 @@ impl Initiator {
                     return Err(InitiatorError::NoProposalChosen);
                 }
                 let is_getvpn = sa.peer.is_getvpn;
-                payloads.extend(build_registration_payloads(
-                    &self.config,
-                    parameters,
-                    is_getvpn,
-                ));
+                payloads.extend(build_registration_payloads(&self.config, parameters, is_getvpn));
                 ExchangeType::GSA_AUTH
             }
             IkeSaPurpose::ChildlessAuthentication => {
@@ -104,16 +98,12 @@ impl Initiator {
             }
         };
         sa.transcript = Transcript::default();
-        let authenticated_sa = Box::new(AuthenticatedSa {
-            ike_sa_with_keys: *sa,
-            identity,
-            registered: false,
-        });
+        let authenticated_sa =
+            Box::new(AuthenticatedSa { ike_sa_with_keys: *sa, identity, registered: false });
         match &self.config.purpose {
             IkeSaPurpose::ChildlessAuthentication => {
-                self.events.push_back(Event::Authenticated {
-                    peer: authenticated_sa.identity.clone(),
-                });
+                self.events
+                    .push_back(Event::Authenticated { peer: authenticated_sa.identity.clone() });
                 self.state = State::Established(authenticated_sa, PendingRequest::Idle);
             }
             IkeSaPurpose::Registration(parameters) => {
@@ -131,9 +121,7 @@ impl Initiator {
         parameters: &RegistrationParameters,
         response: Payloads,
     ) {
-        let rejection = response
-            .find_error_notify()
-            .map(|notify| notify.notify_type);
+        let rejection = response.find_error_notify().map(|notify| notify.notify_type);
         if let Some(notify_type) = rejection {
             let Some(rejection) = RegistrationRejection::from_notify_type(notify_type) else {
                 return self.close_with_error(InitiatorError::ErrorNotify(notify_type));
@@ -146,8 +134,7 @@ impl Initiator {
             Ok(registration) => {
                 authenticated_sa.registered = true;
                 self.state = State::Established(authenticated_sa, PendingRequest::Idle);
-                self.events
-                    .push_back(Event::Registered(Box::new(registration)));
+                self.events.push_back(Event::Registered(Box::new(registration)));
             }
             Err(InitiatorError::InvalidPolicyOrKeys(reason)) => {
                 authenticated_sa.registered = false;
@@ -176,11 +163,8 @@ impl Initiator {
         if !allowed.iter().any(|pattern| pattern.matches(identity)) {
             return Err(AuthenticationError::IdentityNotAllowed);
         }
-        let auth_context = AuthContext {
-            schedule: &sa.schedule,
-            transcript: &sa.transcript,
-            message_id,
-        };
+        let auth_context =
+            AuthContext { schedule: &sa.schedule, transcript: &sa.transcript, message_id };
         match (&self.config.credentials, authentication) {
             (Credentials::PreSharedKey(key), Authentication::SharedKey(mic)) => {
                 auth_context.verify_shared_key(
@@ -220,22 +204,16 @@ pub(super) fn build_registration_payloads(
     };
     if !capabilities.is_empty() {
         let proposals = capabilities.to_vec();
-        payloads.push(Payload::SecurityAssociation(SecurityAssociation {
-            proposals,
-        }));
+        payloads.push(Payload::SecurityAssociation(SecurityAssociation { proposals }));
     }
     if let Some(sender_ids) = parameters.sender_ids {
         payloads.push(Payload::Notify(Notify::new_sender_id_request(sender_ids)));
     }
     if parameters.supports_rekey_acks && is_getvpn {
-        payloads.push(Payload::from_notify_type(
-            NotifyType::GETVPN_REKEY_ACKNOWLEDGEMENT,
-        ));
+        payloads.push(Payload::from_notify_type(NotifyType::GETVPN_REKEY_ACKNOWLEDGEMENT));
     }
     if !parameters.used_traffic_keys.is_empty() && is_getvpn {
-        payloads.push(Payload::Notify(Notify::new_key_usage_report(
-            &parameters.used_traffic_keys,
-        )));
+        payloads.push(Payload::Notify(Notify::new_key_usage_report(&parameters.used_traffic_keys)));
     }
     payloads
 }

@@ -59,15 +59,9 @@ impl Initiator {
         } else {
             NotifyType::REGISTRATION_FAILED
         };
-        let payloads = [
-            Payload::GroupIdentification(group.clone()),
-            Payload::from_notify_type(reason),
-        ];
-        self.try_send_request(
-            ExchangeContext { now, entropy },
-            PendingRequest::Leave,
-            &payloads,
-        )
+        let payloads =
+            [Payload::GroupIdentification(group.clone()), Payload::from_notify_type(reason)];
+        self.try_send_request(ExchangeContext { now, entropy }, PendingRequest::Leave, &payloads)
     }
 
     /// Sends a liveness check. [`Event::Failed`] is emitted if the key server does not respond.
@@ -79,11 +73,7 @@ impl Initiator {
     /// Deletes the IKE SA. Returns `false` if the request cannot be sent now.
     pub fn delete_ike_sa(&mut self, now: Instant, entropy: &mut dyn Entropy) -> bool {
         let payloads = [Payload::Delete(Delete::IkeSa)];
-        self.try_send_request(
-            ExchangeContext { now, entropy },
-            PendingRequest::Delete,
-            &payloads,
-        )
+        self.try_send_request(ExchangeContext { now, entropy }, PendingRequest::Delete, &payloads)
     }
 
     /// Sends a request if the IKE SA is established and no other request is in flight.
@@ -107,17 +97,10 @@ impl Initiator {
             }
         };
         let sent = self
-            .send_request(
-                &mut cx,
-                &mut authenticated_sa.ike_sa_with_keys,
-                exchange,
-                payloads,
-            )
+            .send_request(&mut cx, &mut authenticated_sa.ike_sa_with_keys, exchange, payloads)
             .is_ok();
-        self.state = State::Established(
-            authenticated_sa,
-            if sent { pending } else { PendingRequest::Idle },
-        );
+        self.state =
+            State::Established(authenticated_sa, if sent { pending } else { PendingRequest::Idle });
         sent
     }
 
@@ -153,8 +136,7 @@ impl Initiator {
         match std::mem::replace(&mut self.state, State::Closed) {
             State::Intermediate(mut sa, key_exchange) => {
                 let updated =
-                    sa.schedule
-                        .update_intermediate_mac(Role::Responder, &header, flags, &chain);
+                    sa.schedule.update_intermediate_mac(Role::Responder, &header, flags, &chain);
                 let next = updated
                     .map_err(|_| {
                         InitiatorError::InvalidPayloads("the IKE_INTERMEDIATE response is too long")
@@ -226,10 +208,8 @@ impl Initiator {
             return;
         }
         let opened = schedule.open(cx.now, message, &mut self.request_reassembly);
-        if matches!(
-            opened,
-            DecryptOutcome::Complete(..) | DecryptOutcome::Incomplete
-        ) && protect::is_unfragmented_or_first_fragment(message)
+        if matches!(opened, DecryptOutcome::Complete(..) | DecryptOutcome::Incomplete)
+            && protect::is_unfragmented_or_first_fragment(message)
         {
             self.last_request_hash = sha256(&[bytes]);
         }
@@ -252,9 +232,8 @@ impl Initiator {
             }
             other => other,
         };
-        let deleted = request
-            .as_ref()
-            .is_ok_and(|request| request.deletes.contains(&Delete::IkeSa));
+        let deleted =
+            request.as_ref().is_ok_and(|request| request.deletes.contains(&Delete::IkeSa));
         let response: Vec<Payload> = match request {
             Err(error) => vec![Payload::Notify(Notify::from_parse_error(error))],
             Ok(_) if header.exchange == ExchangeType::CREATE_CHILD_SA => {
@@ -276,17 +255,11 @@ impl Initiator {
         let Ok(chain) = PayloadChain::write(payloads) else {
             return;
         };
-        let Ok(datagrams) = authenticated_sa
-            .ike_sa_with_keys
-            .schedule
-            .seal(&header, &chain, None)
+        let Ok(datagrams) = authenticated_sa.ike_sa_with_keys.schedule.seal(&header, &chain, None)
         else {
             return;
         };
-        self.cached_response = Some(CachedResponse {
-            message_id,
-            datagrams: datagrams.clone(),
-        });
+        self.cached_response = Some(CachedResponse { message_id, datagrams: datagrams.clone() });
         self.queue_datagrams(datagrams);
     }
 }

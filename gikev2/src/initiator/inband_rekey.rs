@@ -38,9 +38,8 @@ pub(super) fn parse_rekey(
     if keys.member_key_bag().is_some() {
         return Err("WRAP_KEY, AUTH_KEY and GM_SENDER_ID are not allowed in GSA_INBAND_REKEY");
     }
-    let default_key = schedule
-        .derive_key_wrap_key()
-        .map_err(|_| "failed to derive the key wrap key")?;
+    let default_key =
+        schedule.derive_key_wrap_key().map_err(|_| "failed to derive the key wrap key")?;
     rekey.data = key_download::unwrap_data_keys(&gsa, &keys, &default_key)?;
     rekey.rekey = unwrap_rekey_sa_key(&gsa, &keys, &default_key)?.0;
     rekey.gsa = Some(gsa);

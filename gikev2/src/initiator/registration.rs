@@ -25,12 +25,8 @@ pub(super) fn parse_registration_response(
         .find_notify(NotifyType::GETVPN_REGISTRATION_ID)
         .filter(|_| peer.is_getvpn)
         .and_then(|notify| notify.data_as_u64());
-    let gsa = response
-        .policy
-        .ok_or(InitiatorError::InvalidPayloads("no GSA"))?;
-    let download = response
-        .key_download
-        .ok_or(InitiatorError::InvalidPayloads("no KD"))?;
+    let gsa = response.policy.ok_or(InitiatorError::InvalidPayloads("no GSA"))?;
+    let download = response.key_download.ok_or(InitiatorError::InvalidPayloads("no KD"))?;
     policy::validate_gsa(&gsa, &response.notifies, GsaExchangeKind::Registration)
         .map_err(InitiatorError::InvalidPolicyOrKeys)?;
     let derivation_error =
@@ -55,16 +51,11 @@ pub(super) fn parse_registration_response(
         sender_ids,
         registration_id,
         private: peer.private_use_mode(),
-        acknowledgement_key: schedule
-            .derive_acknowledgement_key()
-            .map_err(derivation_error)?,
+        acknowledgement_key: schedule.derive_acknowledgement_key().map_err(derivation_error)?,
         peer: authenticated_sa.identity.clone(),
-        proposal: schedule
-            .suite()
-            .ike_proposal()
-            .ok_or(InitiatorError::InvalidPayloads(
-                "the IKE SA's algorithms are not supported for registration",
-            ))?,
+        proposal: schedule.suite().ike_proposal().ok_or(InitiatorError::InvalidPayloads(
+            "the IKE SA's algorithms are not supported for registration",
+        ))?,
     })
 }
 
@@ -103,24 +94,17 @@ fn check_sender_ids(
     if sender_ids.is_empty() {
         return Ok(());
     }
-    let requested = parameters.sender_ids.map_or(0, |requested| {
-        usize::try_from(requested.max(1)).unwrap_or(usize::MAX)
-    });
+    let requested = parameters
+        .sender_ids
+        .map_or(0, |requested| usize::try_from(requested.max(1)).unwrap_or(usize::MAX));
     if sender_ids.len() > requested.min(MAX_SENDER_IDS) {
         return Err("received more Sender-IDs than requested");
     }
-    let bits = gsa
-        .group_wide
-        .as_ref()
-        .and_then(|policy| policy.sender_id_bits)
-        .unwrap_or(0);
+    let bits = gsa.group_wide.as_ref().and_then(|policy| policy.sender_id_bits).unwrap_or(0);
     if !(1..=32).contains(&bits) {
         return Err("received Sender-IDs without a valid bit width (GWP_SENDER_ID_BITS)");
     }
-    if sender_ids
-        .iter()
-        .any(|sender_id| u64::from(*sender_id) >> bits != 0)
-    {
+    if sender_ids.iter().any(|sender_id| u64::from(*sender_id) >> bits != 0) {
         return Err("a Sender-ID does not fit in GWP_SENDER_ID_BITS");
     }
     let mut unique = sender_ids.to_vec();

@@ -32,9 +32,7 @@ impl Initiator {
         let proposals = &self.config.proposals;
         let first = proposals
             .first()
-            .ok_or(InitiatorError::Configuration(
-                "no IKE proposal is configured",
-            ))?
+            .ok_or(InitiatorError::Configuration("no IKE proposal is configured"))?
             .key_exchange
             .initial_key_exchange();
         let key_exchange = begin_key_exchange(first, cx)?;
@@ -79,13 +77,9 @@ impl Initiator {
             self.remote,
         ));
         if self.config.fragmentation {
-            payloads.push(Payload::from_notify_type(
-                NotifyType::IKEV2_FRAGMENTATION_SUPPORTED,
-            ));
+            payloads.push(Payload::from_notify_type(NotifyType::IKEV2_FRAGMENTATION_SUPPORTED));
         }
-        payloads.push(Payload::from_notify_type(
-            NotifyType::INTERMEDIATE_EXCHANGE_SUPPORTED,
-        ));
+        payloads.push(Payload::from_notify_type(NotifyType::INTERMEDIATE_EXCHANGE_SUPPORTED));
         payloads.push(Payload::Notify(Notify::new_signature_hash_algorithms(
             &authentication::SUPPORTED_SIGNATURE_HASHES,
         )));
@@ -238,9 +232,8 @@ impl Initiator {
         );
         let peer_ke = response.key_exchange.as_ref();
         let peer_ke = peer_ke.filter(|peer_ke| peer_ke.method == key_exchange.method());
-        let shared = key_exchange
-            .compute_shared_secret(&peer_ke.ok_or(missing)?.data)
-            .map_err(|_| {
+        let shared =
+            key_exchange.compute_shared_secret(&peer_ke.ok_or(missing)?.data).map_err(|_| {
                 InitiatorError::InvalidPayloads("invalid public value in the KE payload")
             })?;
         let updated = sa.schedule.update_keys(&shared);
@@ -284,10 +277,7 @@ fn derive_ike_sa(
     {
         return None;
     }
-    let shared = sa_init
-        .key_exchange
-        .compute_shared_secret(&peer_ke.data)
-        .ok()?;
+    let shared = sa_init.key_exchange.compute_shared_secret(&peer_ke.data).ok()?;
     let init_params = key_schedule::SaInitParams {
         initiator_spi: header.initiator_spi,
         responder_spi: header.responder_spi,
@@ -302,13 +292,6 @@ fn derive_ike_sa(
         childless: response.has_notify(NotifyType::CHILDLESS_IKEV2_SUPPORTED),
         hashes: response.signature_hashes(),
     };
-    let transcript = Transcript {
-        request: sa_init.request.clone(),
-        response: bytes.to_vec(),
-    };
-    Some(Box::new(IkeSaWithKeys {
-        schedule,
-        transcript,
-        peer,
-    }))
+    let transcript = Transcript { request: sa_init.request.clone(), response: bytes.to_vec() };
+    Some(Box::new(IkeSaWithKeys { schedule, transcript, peer }))
 }

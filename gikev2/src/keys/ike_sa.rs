@@ -70,11 +70,7 @@ impl IkeSaKeys {
         seed: &KeyDerivationSeed<'_>,
         shared: &Secret,
     ) -> Result<Self, DerivationError> {
-        let parts = [
-            shared.as_bytes(),
-            seed.initiator_nonce,
-            seed.responder_nonce,
-        ];
+        let parts = [shared.as_bytes(), seed.initiator_nonce, seed.responder_nonce];
         let skeyseed = self.prf.compute(self.sk_d.as_bytes(), &parts);
         Self::expand_skeyseed(self.prf, self.aead, seed, &skeyseed)
     }
@@ -92,9 +88,7 @@ impl IkeSaKeys {
     /// # Errors
     /// [`DerivationError`] if `length` exceeds the prf+ output limit.
     pub fn derive_from_sk_d(&self, label: &[u8], length: usize) -> Result<Secret, DerivationError> {
-        self.prf
-            .prf_plus(self.sk_d.as_bytes(), &[label], length)
-            .map_err(|_| DerivationError)
+        self.prf.prf_plus(self.sk_d.as_bytes(), &[label], length).map_err(|_| DerivationError)
     }
 
     /// Exports SK_d, SK_ei and SK_er so that a packet analyzer can decrypt the IKE SA's traffic.
@@ -113,17 +107,10 @@ impl IkeSaKeys {
         skeyseed: &Secret,
     ) -> Result<Self, DerivationError> {
         let (prf_key_len, aead_key_len) = (prf.output_length(), aead.keying_material_length());
-        let parts = [
-            seed.initiator_nonce,
-            seed.responder_nonce,
-            seed.initiator_spi,
-            seed.responder_spi,
-        ];
-        let material = prf.prf_plus(
-            skeyseed.as_bytes(),
-            &parts,
-            3 * prf_key_len + 2 * aead_key_len,
-        );
+        let parts =
+            [seed.initiator_nonce, seed.responder_nonce, seed.initiator_spi, seed.responder_spi];
+        let material =
+            prf.prf_plus(skeyseed.as_bytes(), &parts, 3 * prf_key_len + 2 * aead_key_len);
         let material = material.map_err(|_| DerivationError)?;
         let mut rest = material.as_bytes();
         let mut next = |length| rest.split_off(..length).ok_or(DerivationError);

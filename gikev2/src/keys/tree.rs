@@ -116,10 +116,7 @@ impl WorkingKeyPath {
         let mut new_keys = Vec::with_capacity(chain.len());
         for wrapped in chain.iter().rev() {
             key = wrap::unwrap(&key, &wrapped.encrypted).map_err(|_| KeyPathError::Unwrap)?;
-            new_keys.push(LkhKey {
-                key_id: wrapped.key_id,
-                key: key.clone_secret(),
-            });
+            new_keys.push(LkhKey { key_id: wrapped.key_id, key: key.clone_secret() });
         }
         new_keys.pop();
         new_keys.reverse();
@@ -134,17 +131,11 @@ impl WorkingKeyPath {
         if new_keys.is_empty() {
             return Ok(UnwrappedSaKey { key, path: None });
         }
-        let kept = known
-            .and_then(|index| self.keys.get(index..))
-            .unwrap_or_default();
-        new_keys.extend(kept.iter().map(|kept| LkhKey {
-            key_id: kept.key_id,
-            key: kept.key.clone_secret(),
-        }));
-        Ok(UnwrappedSaKey {
-            key,
-            path: Some(Self { keys: new_keys }),
-        })
+        let kept = known.and_then(|index| self.keys.get(index..)).unwrap_or_default();
+        new_keys.extend(
+            kept.iter().map(|kept| LkhKey { key_id: kept.key_id, key: kept.key.clone_secret() }),
+        );
+        Ok(UnwrappedSaKey { key, path: Some(Self { keys: new_keys }) })
     }
 
     /// Finds the keys needed to decrypt the last key in `chain`, and appends them to `chain`.
@@ -172,10 +163,7 @@ impl WorkingKeyPath {
         if chain.len() >= MAX_KEY_CHAIN_LEN || !visited.insert(kwk_id) {
             return None;
         }
-        for candidate in wrap_keys
-            .iter()
-            .filter(|candidate| candidate.key_id == kwk_id)
-        {
+        for candidate in wrap_keys.iter().filter(|candidate| candidate.key_id == kwk_id) {
             chain.push(candidate);
             if let Some(found) = self.find_wrapping_key_chain(chain, visited, wrap_keys) {
                 return Some(found);
@@ -195,11 +183,7 @@ mod tests {
     }
 
     fn wrap_key(key_id: u32, kwk_id: u32, kwk: &Secret, content: &[u8]) -> WrappedKey {
-        WrappedKey {
-            key_id,
-            kwk_id,
-            encrypted: wrap::wrap(kwk, content).expect("fits"),
-        }
+        WrappedKey { key_id, kwk_id, encrypted: wrap::wrap(kwk, content).expect("fits") }
     }
 
     /// Unwraps the keys of GM A's registration from RFC 9838 Appendix A.2.
@@ -239,16 +223,11 @@ mod tests {
     fn replaces_keys_above_known_key() {
         let path = WorkingKeyPath {
             keys: [(2, 2), (5, 5), (11, 11)]
-                .map(|(key_id, byte)| LkhKey {
-                    key_id,
-                    key: key(byte),
-                })
+                .map(|(key_id, byte)| LkhKey { key_id, key: key(byte) })
                 .into(),
         };
-        let sa_keys = [
-            wrap_key(0, 1, &key(1), &[0xa3; 68]),
-            wrap_key(0, 15, &key(15), &[0xa3; 68]),
-        ];
+        let sa_keys =
+            [wrap_key(0, 1, &key(1), &[0xa3; 68]), wrap_key(0, 15, &key(15), &[0xa3; 68])];
         let wrap_keys = [
             wrap_key(15, 6, &key(6), &[15; 32]),
             wrap_key(15, 16, &key(16), &[15; 32]),
@@ -266,20 +245,13 @@ mod tests {
     fn the_excluded_member_finds_no_path() {
         let path = WorkingKeyPath {
             keys: [(2, 2), (5, 5), (12, 12)]
-                .map(|(key_id, byte)| LkhKey {
-                    key_id,
-                    key: key(byte),
-                })
+                .map(|(key_id, byte)| LkhKey { key_id, key: key(byte) })
                 .into(),
         };
-        let sa_keys = [
-            wrap_key(0, 1, &key(1), &[0xa3; 68]),
-            wrap_key(0, 15, &key(15), &[0xa3; 68]),
-        ];
-        let wrap_keys = [
-            wrap_key(15, 16, &key(16), &[15; 32]),
-            wrap_key(16, 11, &key(11), &[16; 32]),
-        ];
+        let sa_keys =
+            [wrap_key(0, 1, &key(1), &[0xa3; 68]), wrap_key(0, 15, &key(15), &[0xa3; 68])];
+        let wrap_keys =
+            [wrap_key(15, 16, &key(16), &[15; 32]), wrap_key(16, 11, &key(11), &[16; 32])];
         assert_eq!(
             path.unwrap_sa_key(&key(99), &sa_keys, &wrap_keys).err(),
             Some(KeyPathError::NoPath)
@@ -289,14 +261,9 @@ mod tests {
     #[test]
     fn search_terminates_on_key_cycle() {
         let sa_keys = [wrap_key(0, 1, &key(1), &[0; 68])];
-        let wrap_keys = [
-            wrap_key(1, 2, &key(2), &[1; 32]),
-            wrap_key(2, 1, &key(1), &[2; 32]),
-        ];
+        let wrap_keys = [wrap_key(1, 2, &key(2), &[1; 32]), wrap_key(2, 1, &key(1), &[2; 32])];
         assert_eq!(
-            WorkingKeyPath::default()
-                .unwrap_sa_key(&key(9), &sa_keys, &wrap_keys)
-                .err(),
+            WorkingKeyPath::default().unwrap_sa_key(&key(9), &sa_keys, &wrap_keys).err(),
             Some(KeyPathError::NoPath)
         );
     }

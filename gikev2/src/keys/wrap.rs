@@ -86,11 +86,7 @@ mod tests {
         for position in 0..wrapped.len() {
             let mut changed = wrapped.clone();
             changed[position] ^= 1;
-            assert_eq!(
-                unwrap(&kwk, &changed).err(),
-                Some(WrapError),
-                "byte {position}"
-            );
+            assert_eq!(unwrap(&kwk, &changed).err(), Some(WrapError), "byte {position}");
         }
     }
 

@@ -49,10 +49,8 @@ pub(super) fn rekey_sa_from_registration(
     let Some(policy) = registration.gsa.rekey_sa_policy() else {
         return Ok(None);
     };
-    let (spi, material) = registration
-        .rekey
-        .as_ref()
-        .ok_or("the key server sent no key for the Rekey SA")?;
+    let (spi, material) =
+        registration.rekey.as_ref().ok_or("the key server sent no key for the Rekey SA")?;
     if *spi != policy.spi {
         return Err("the Rekey SA's key and policy have different SPIs");
     }
@@ -60,9 +58,8 @@ pub(super) fn rekey_sa_from_registration(
         .transform(TransformType::GROUP_CONTROLLER_AUTHENTICATION)
         .filter(|method| method.id == GroupControllerAuthenticationId::DIGITAL_SIGNATURE.0)
         .ok_or("the Rekey SA policy does not specify signed rekeys")?;
-    let algorithm = method
-        .signature_algorithm()
-        .ok_or("the Rekey SA policy has no signature algorithm")?;
+    let algorithm =
+        method.signature_algorithm().ok_or("the Rekey SA policy has no signature algorithm")?;
     let auth_key = registration.auth_key.as_deref().ok_or("no AUTH_KEY")?;
     let auth_key = parse_verification_key(auth_key, algorithm)
         .ok_or("the key server's public key (AUTH_KEY) does not match the signature algorithm")?;
@@ -71,14 +68,7 @@ pub(super) fn rekey_sa_from_registration(
     let first_message_id = policy.initial_message_id.unwrap_or(0);
     let next_auth_key = parse_next_verification_key(&registration.gsa, algorithm)?;
     let algorithm = algorithm.to_vec();
-    let mut sa = RekeySa::new(
-        policy.spi,
-        keys,
-        algorithm,
-        auth_key,
-        first_message_id,
-        expires,
-    );
+    let mut sa = RekeySa::new(policy.spi, keys, algorithm, auth_key, first_message_id, expires);
     sa.next_auth_key = next_auth_key;
     Ok(Some(sa))
 }
@@ -108,10 +98,7 @@ pub(super) fn rekey_sa_from_inband_rekey(
     current: Option<&RekeySa>,
     rekey: &InbandRekey,
 ) -> Result<Option<RekeySa>, PolicyOrKeyError> {
-    let policy = rekey
-        .gsa
-        .as_ref()
-        .and_then(GroupSecurityAssociation::rekey_sa_policy);
+    let policy = rekey.gsa.as_ref().and_then(GroupSecurityAssociation::rekey_sa_policy);
     let (Some(policy), Some((_, material))) = (policy, &rekey.rekey) else {
         return Ok(None);
     };
@@ -132,9 +119,7 @@ pub(super) fn rekey_sa_from_inband_rekey(
 
 /// Parses an AUTH_KEY. Returns `None` if it is invalid or does not match the signature algorithm.
 fn parse_verification_key(auth_key: &[u8], algorithm_identifier: &[u8]) -> Option<PublicKey> {
-    PublicKey::from_spki(auth_key)
-        .ok()
-        .filter(|key| key.supports_algorithm(algorithm_identifier))
+    PublicKey::from_spki(auth_key).ok().filter(|key| key.supports_algorithm(algorithm_identifier))
 }
 
 fn rekey_sa_expiry_time(now: Instant, policy: &RekeySaPolicy) -> Option<Instant> {
@@ -162,9 +147,7 @@ pub(super) fn parse(
         (Some(gsa), Some(keys)) => (gsa, keys),
         (None, None) if !payloads.deletes.is_empty() => return Ok(content),
         (None, None) => {
-            return Err(RekeyError::Content(
-                "the rekey has neither a GSA nor a Delete payload",
-            ));
+            return Err(RekeyError::Content("the rekey has neither a GSA nor a Delete payload"));
         }
         _ => {
             return Err(RekeyError::Content(
@@ -176,10 +159,7 @@ pub(super) fn parse(
     let default_key = sa.keys.key_wrap_key();
     content.data =
         key_download::unwrap_data_keys(&gsa, &keys, default_key).map_err(RekeyError::Content)?;
-    if let Some(auth_key) = keys
-        .member_key_bag()
-        .and_then(|bag| bag.auth_key.as_deref())
-    {
+    if let Some(auth_key) = keys.member_key_bag().and_then(|bag| bag.auth_key.as_deref()) {
         let key = parse_verification_key(auth_key, &sa.algorithm_identifier).ok_or(
             RekeyError::Content(
                 "the key server's new public key (AUTH_KEY) does not match the signature algorithm",
@@ -195,10 +175,7 @@ pub(super) fn parse(
             .map_err(|_| RekeyError::Excluded(policy.spi))?;
         let new_keys = key_download::split_rekey_sa_keys(policy, &unwrapped.key)
             .map_err(RekeyError::Content)?;
-        let auth_key = content
-            .auth_key
-            .clone()
-            .unwrap_or_else(|| sa.auth_key.clone());
+        let auth_key = content.auth_key.clone().unwrap_or_else(|| sa.auth_key.clone());
         let expires = rekey_sa_expiry_time(now, policy)
             .ok_or(RekeyError::Content("the new Rekey SA has no lifetime"))?;
         let first_message_id = policy.initial_message_id.unwrap_or(0);
@@ -225,10 +202,7 @@ fn validate_rekey(
     keys: &KeyDownload,
 ) -> Result<(), PolicyOrKeyError> {
     policy::validate_gsa(gsa, notifies, GsaExchangeKind::Rekey)?;
-    if keys
-        .member_key_bag()
-        .is_some_and(|bag| !bag.sender_ids.is_empty())
-    {
+    if keys.member_key_bag().is_some_and(|bag| !bag.sender_ids.is_empty()) {
         return Err("unexpected GM_SENDER_ID attribute in a rekey: only registrations assign it");
     }
     match (gsa.rekey_sa_policy(), keys.rekey_sa_key_bag()) {

@@ -122,10 +122,7 @@ impl Default for KeyTree {
 impl KeyTree {
     /// Creates an empty tree.
     pub fn new() -> Self {
-        Self {
-            nodes: BTreeMap::new(),
-            next_key_id: 1,
-        }
+        Self { nodes: BTreeMap::new(), next_key_id: 1 }
     }
 
     /// Rebuilds a tree from exported nodes.
@@ -138,10 +135,7 @@ impl KeyTree {
         nodes: impl IntoIterator<Item = TreeNode>,
         next_key_id: u32,
     ) -> Result<Self, KeyTreeError> {
-        let mut tree = Self {
-            nodes: BTreeMap::new(),
-            next_key_id,
-        };
+        let mut tree = Self { nodes: BTreeMap::new(), next_key_id };
         let mut key_ids = BTreeSet::new();
         for node in nodes {
             let acceptable = node.position.is_valid()
@@ -154,22 +148,14 @@ impl KeyTree {
             }
         }
         let complete = tree.nodes.keys().all(|position| {
-            position
-                .parent()
-                .is_none_or(|parent| tree.nodes.contains_key(&parent))
+            position.parent().is_none_or(|parent| tree.nodes.contains_key(&parent))
         });
-        if complete {
-            Ok(tree)
-        } else {
-            Err(KeyTreeError::Malformed)
-        }
+        if complete { Ok(tree) } else { Err(KeyTreeError::Malformed) }
     }
 
     /// Returns the position, Key ID and key of every node, ordered by position.
     pub fn export_nodes(&self) -> impl Iterator<Item = (TreePosition, u32, &Secret)> {
-        self.nodes
-            .iter()
-            .map(|(position, node)| (*position, node.key_id, &node.key))
+        self.nodes.iter().map(|(position, node)| (*position, node.key_id, &node.key))
     }
 
     /// Returns the next Key ID to be assigned.
@@ -179,16 +165,13 @@ impl KeyTree {
 
     /// Returns whether `leaf` is occupied.
     pub fn contains_leaf(&self, leaf: u32) -> bool {
-        self.nodes
-            .contains_key(&TreePosition::from_leaf_index(leaf))
+        self.nodes.contains_key(&TreePosition::from_leaf_index(leaf))
     }
 
     /// Returns the occupied leaves in ascending order.
     pub fn occupied_leaves(&self) -> impl Iterator<Item = u32> {
         let first = TreePosition::from_leaf_index(0);
-        self.nodes
-            .range(first..)
-            .map(|(position, _)| position.index)
+        self.nodes.range(first..).map(|(position, _)| position.index)
     }
 
     /// Returns the lowest free leaf, or `None` if the tree is full.
@@ -257,11 +240,7 @@ impl KeyTree {
             }
         }
         ancestors.retain(|position| !removed.contains(position));
-        self.build_tree_change(
-            removed.into_iter().collect(),
-            ancestors.into_iter(),
-            entropy,
-        )
+        self.build_tree_change(removed.into_iter().collect(), ancestors.into_iter(), entropy)
     }
 
     fn build_tree_change(
@@ -274,14 +253,8 @@ impl KeyTree {
         let mut nodes = Vec::new();
         for position in created {
             let key_id = next_key_id;
-            next_key_id = next_key_id
-                .checked_add(1)
-                .ok_or(KeyTreeError::KeyIdsExhausted)?;
-            nodes.push(TreeNode {
-                position,
-                key_id,
-                key: Secret::random(LKH_KEY_LENGTH, entropy),
-            });
+            next_key_id = next_key_id.checked_add(1).ok_or(KeyTreeError::KeyIdsExhausted)?;
+            nodes.push(TreeNode { position, key_id, key: Secret::random(LKH_KEY_LENGTH, entropy) });
         }
         Ok(TreeChange {
             expected_next_key_id: self.next_key_id,
@@ -297,10 +270,7 @@ impl KeyTree {
     ///
     /// [`KeyTreeError::Stale`] if the change is out of date. The tree is then left unmodified.
     pub fn apply(&mut self, change: &TreeChange) -> Result<(), KeyTreeError> {
-        let removable = change
-            .removed
-            .iter()
-            .all(|position| self.nodes.contains_key(position));
+        let removable = change.removed.iter().all(|position| self.nodes.contains_key(position));
         let creatable = change.created.iter().all(|node| node.position.is_valid());
         if change.expected_next_key_id != self.next_key_id || !removable || !creatable {
             return Err(KeyTreeError::Stale);
@@ -360,10 +330,7 @@ impl KeyTree {
     ) -> Result<MemberExclusionKeys, KeyTreeError> {
         let mut wrap_keys = Vec::new();
         for created in &change.created {
-            let node = self
-                .nodes
-                .get(&created.position)
-                .ok_or(KeyTreeError::Malformed)?;
+            let node = self.nodes.get(&created.position).ok_or(KeyTreeError::Malformed)?;
             if node.key_id != created.key_id || created.position.level == TREE_DEPTH {
                 return Err(KeyTreeError::Malformed);
             }

@@ -106,10 +106,7 @@ impl<const LENGTH: usize> MacMessage<LENGTH> {
         if notify.notify_type != kind.notify || !about_ike_sa {
             return Err(unexpected);
         }
-        let (content, mac) = notify
-            .data
-            .split_first_chunk::<LENGTH>()
-            .ok_or(unexpected)?;
+        let (content, mac) = notify.data.split_first_chunk::<LENGTH>().ok_or(unexpected)?;
         Ok(Self {
             spi: header.rekey_spi(),
             message_id: header.message_id,

@@ -95,10 +95,7 @@ impl Receiver {
     /// Returns the newest Rekey SA's SPI and next expected Message ID, or `None` if there is no
     /// Rekey SA.
     pub fn rekey_position(&self) -> Option<RekeyPosition> {
-        self.sas.last().map(|sa| RekeyPosition {
-            spi: sa.spi,
-            next_message_id: sa.next_message_id,
-        })
+        self.sas.last().map(|sa| RekeyPosition { spi: sa.spi, next_message_id: sa.next_message_id })
     }
 
     /// Returns whether a registration response is stale, meaning that the member has already
@@ -118,9 +115,7 @@ impl Receiver {
         let first_message_id = policy.initial_message_id.unwrap_or(0);
         let newest = self.sas.last().map(|sa| sa.spi);
         self.sas.iter().any(|sa| {
-            let up_to_date = sa
-                .next_message_id
-                .is_none_or(|next| next <= first_message_id);
+            let up_to_date = sa.next_message_id.is_none_or(|next| next <= first_message_id);
             sa.spi == policy.spi && (newest != Some(sa.spi) || !up_to_date)
         })
     }
@@ -176,9 +171,7 @@ impl Receiver {
         self.store_next_spis_and_deactivation_delay(&registration.gsa);
         self.working_key_path = std::mem::take(&mut registration.working_key_path);
         let key = &registration.acknowledgement_key;
-        self.acknowledgement = registration
-            .registration_id
-            .map(|id| (id, key.clone_secret()));
+        self.acknowledgement = registration.registration_id.map(|id| (id, key.clone_secret()));
         self.install_rekey_sa(now, sa);
     }
 
@@ -191,10 +184,8 @@ impl Receiver {
         }
         let retires_at = now + self.deactivation_delay;
         for old in &mut self.sas {
-            old.retires_at = Some(
-                old.retires_at
-                    .map_or(retires_at, |earlier| earlier.min(retires_at)),
-            );
+            old.retires_at =
+                Some(old.retires_at.map_or(retires_at, |earlier| earlier.min(retires_at)));
         }
         if self.sas.len() >= MAX_REKEY_SAS {
             self.sas.remove(0);
@@ -253,14 +244,7 @@ impl Receiver {
     /// `nonce` must be random. `estimate_ms` is the member's estimate of the current pseudotime.
     pub fn build_pseudotime_query(&self, nonce: u64, estimate_ms: u64) -> Option<Vec<u8>> {
         let (registration_id, key) = self.acknowledgement.as_ref()?;
-        time::build_time_query(
-            self.sas.last()?.spi,
-            *registration_id,
-            nonce,
-            estimate_ms,
-            key,
-        )
-        .ok()
+        time::build_time_query(self.sas.last()?.spi, *registration_id, nonce, estimate_ms, key).ok()
     }
 
     /// Builds a query that asks the key server whether this member is still registered and up to

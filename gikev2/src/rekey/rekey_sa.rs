@@ -136,20 +136,12 @@ impl RekeySa {
             if acknowledge {
                 last.acknowledged_at = Some(now);
             }
-            return Ok(AuthOutcome::Duplicate {
-                message_id,
-                acknowledge,
-            });
+            return Ok(AuthOutcome::Duplicate { message_id, acknowledge });
         }
-        let expected = self.next_message_id.ok_or(RekeyError::Replayed {
-            message_id,
-            expected: u32::MAX,
-        })?;
+        let expected =
+            self.next_message_id.ok_or(RekeyError::Replayed { message_id, expected: u32::MAX })?;
         if message_id < expected {
-            return Err(RekeyError::Replayed {
-                message_id,
-                expected,
-            });
+            return Err(RekeyError::Replayed { message_id, expected });
         }
         if self.retires_at.is_some_and(|retires_at| retires_at <= now) {
             return Err(RekeyError::UnknownSpi { announced: false });
@@ -164,16 +156,9 @@ impl RekeySa {
         }
         self.next_message_id = message_id.checked_add(1);
         self.reassembly.discard_up_to_message_id(message_id);
-        self.last_message = Some(LastAuthenticatedRekey {
-            message_id,
-            digests,
-            acknowledged_at: None,
-        });
-        Ok(AuthOutcome::Authentic(AuthenticatedRekey {
-            message_id,
-            chain,
-            new_signer,
-        }))
+        self.last_message =
+            Some(LastAuthenticatedRekey { message_id, digests, acknowledged_at: None });
+        Ok(AuthOutcome::Authentic(AuthenticatedRekey { message_id, chain, new_signer }))
     }
 
     /// Verifies the ICV, decrypts the message and reassembles fragments.
@@ -192,8 +177,7 @@ impl RekeySa {
             }
             Some(ProtectedPayload::Fragment(fragment)) => {
                 let message_id = message.header.message_id;
-                self.reassembly
-                    .add_fragment(now, message_id, fragment, digest, key)
+                self.reassembly.add_fragment(now, message_id, fragment, digest, key)
             }
         }
     }
@@ -216,10 +200,8 @@ impl RekeySa {
         let identifier = &self.algorithm_identifier;
         let prefix = chain.bytes.get(..range.start).unwrap_or_default();
         let length = u8::try_from(identifier.len()).unwrap_or(u8::MAX);
-        let algorithm_matches = prefix
-            .strip_suffix(identifier.as_slice())
-            .and_then(<[u8]>::last)
-            == Some(&length);
+        let algorithm_matches =
+            prefix.strip_suffix(identifier.as_slice()).and_then(<[u8]>::last) == Some(&length);
         if !algorithm_matches {
             return Err(RekeyError::Signature(
                 "the signature algorithm differs from the one received at registration",
@@ -271,20 +253,11 @@ mod tests {
     fn rekey_sa(now: Instant) -> RekeySa {
         let cipher = AeadAlgorithm::from_id(EncryptionId::AES_GCM_16, Some(256)).expect("a cipher");
         let keys = RekeySaKeys::new(cipher, &Secret::new(vec![1; 68])).expect("the right length");
-        let mut spki = vec![
-            0x30, 0x2a, 0x30, 0x05, 0x06, 0x03, 0x2b, 0x65, 0x70, 0x03, 0x21, 0x00,
-        ];
+        let mut spki = vec![0x30, 0x2a, 0x30, 0x05, 0x06, 0x03, 0x2b, 0x65, 0x70, 0x03, 0x21, 0x00];
         spki.extend([9; 32]);
         let auth_key = PublicKey::from_spki(&spki).expect("a key");
         let algorithm = SignatureAlgorithm::Ed25519.algorithm_identifier().to_vec();
-        RekeySa::new(
-            SPI,
-            keys,
-            algorithm,
-            auth_key,
-            0,
-            now + Duration::from_secs(3600),
-        )
+        RekeySa::new(SPI, keys, algorithm, auth_key, 0, now + Duration::from_secs(3600))
     }
 
     fn fragment(sa: &RekeySa, message_id: u32, number: u16, total: u16, length: usize) -> Vec<u8> {
@@ -301,15 +274,8 @@ mod tests {
         iv[4..6].copy_from_slice(&number.to_be_bytes());
         let position = FragmentNumber { number, total };
         let part = vec![0; length];
-        seal_fragment(
-            &header,
-            sa.keys.encryption_key(),
-            iv,
-            PayloadType::DELETE,
-            position,
-            &part,
-        )
-        .expect("fits")
+        seal_fragment(&header, sa.keys.encryption_key(), iv, PayloadType::DELETE, position, &part)
+            .expect("fits")
     }
 
     #[test]
@@ -341,10 +307,7 @@ mod tests {
         let mut bytes = fragment(&sa, 3, 1, 2, 100);
         bytes[60] ^= 1;
         let message = Message::parse(&bytes).expect("parses");
-        assert_eq!(
-            sa.authenticate(now, &message, &bytes).err(),
-            Some(RekeyError::Integrity)
-        );
+        assert_eq!(sa.authenticate(now, &message, &bytes).err(), Some(RekeyError::Integrity));
         assert_eq!(sa.reassembly.buffer_usage(), (0, 0));
     }
 }

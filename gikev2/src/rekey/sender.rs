@@ -151,10 +151,9 @@ fn build_kd_payload(update: &KeyUpdate<'_>, keys: &RekeySaKeys) -> Result<KeyDow
     let default_key = keys.key_wrap_key();
     let rekey = match &update.rekey {
         None => None,
-        Some((spi, NewRekeySaKey::Plain(key))) => Some((
-            *spi,
-            vec![key_download::wrap_with_default_key(default_key, 0, key)?],
-        )),
+        Some((spi, NewRekeySaKey::Plain(key))) => {
+            Some((*spi, vec![key_download::wrap_with_default_key(default_key, 0, key)?]))
+        }
         Some((spi, NewRekeySaKey::Wrapped(keys))) => Some((*spi, keys.clone())),
     };
     let member = MemberKeyBag {
@@ -172,11 +171,7 @@ fn sign_rekey(
     chain: &mut PayloadChain,
     signer: &dyn Signer,
 ) -> Result<(), BuildError> {
-    let range = chain
-        .signature_range()
-        .ok()
-        .flatten()
-        .ok_or(BuildError::Sign)?;
+    let range = chain.signature_range().ok().flatten().ok_or(BuildError::Sign)?;
     let bytes = encode_authenticated_bytes(header, 0, chain)?;
     let signature = signer.sign(&bytes).map_err(|_| BuildError::Sign)?;
     let field = chain

@@ -41,10 +41,8 @@ const QUERY_MESSAGE_KIND: MessageKind = MessageKind {
     notify: NotifyType::GETVPN_PSEUDOTIME,
 };
 
-const RESPONSE_MESSAGE_KIND: MessageKind = MessageKind {
-    flags: Flags::RESPONSE,
-    ..QUERY_MESSAGE_KIND
-};
+const RESPONSE_MESSAGE_KIND: MessageKind =
+    MessageKind { flags: Flags::RESPONSE, ..QUERY_MESSAGE_KIND };
 
 /// Returns an all-zero MAC key. The key server uses it when asking a member to register again,
 /// because it may no longer have that member's key. Such a response is unauthenticated.
@@ -130,12 +128,7 @@ pub(super) fn parse_registration_check_response(
 pub fn parse(message: &[u8]) -> Result<TimeQuery, MacMessageError> {
     let message = MacMessage::parse(QUERY_MESSAGE_KIND, message)?;
     let [registration_id, nonce, estimate_ms] = decode_notify_content(&message.content);
-    Ok(TimeQuery {
-        registration_id,
-        estimate_ms,
-        nonce,
-        message,
-    })
+    Ok(TimeQuery { registration_id, estimate_ms, nonce, message })
 }
 
 impl TimeQuery {
@@ -224,11 +217,7 @@ mod tests {
         );
         assert_eq!(parse_time_response(&response, 78, 5, &key), None);
         assert_eq!(parse_time_response(&response, 77, 5, &other), None);
-        assert_eq!(
-            parse_time_response(&request, 77, 5, &key),
-            None,
-            "a query is not a response"
-        );
+        assert_eq!(parse_time_response(&request, 77, 5, &key), None, "a query is not a response");
         assert!(parse(&response).is_err());
     }
 
@@ -247,10 +236,7 @@ mod tests {
             read(&known, 5),
             Some(RegistrationCheckResponse::Registered { pseudotime_ms: 9 })
         );
-        assert_eq!(
-            read(&unknown, 5),
-            Some(RegistrationCheckResponse::RegisterAgain)
-        );
+        assert_eq!(read(&unknown, 5), Some(RegistrationCheckResponse::RegisterAgain));
         assert_eq!(read(&unknown, 6), None, "the response must echo the nonce");
         assert_eq!(
             parse_time_response(&unknown, 77, 5, &key),

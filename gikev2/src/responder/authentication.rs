@@ -61,11 +61,7 @@ impl Responder {
             response.push(Payload::from_notify_type(NotifyType::NO_PROPOSAL_CHOSEN));
         }
         let ike_sa = IkeSaHandle(sa.serial);
-        self.events.push_back(Event::Authenticated {
-            ike_sa,
-            identity,
-            remote: reply_path.remote,
-        });
+        self.events.push_back(Event::Authenticated { ike_sa, identity, remote: reply_path.remote });
         self.send_response(sa, reply_path, header, &response)
     }
 
@@ -77,10 +73,7 @@ impl Responder {
         identity: &Identification,
         request: &Payloads,
     ) -> Result<Vec<Payload>, AuthenticationError> {
-        let authentication = request
-            .authentication
-            .as_ref()
-            .ok_or(AuthenticationError::Missing)?;
+        let authentication = request.authentication.as_ref().ok_or(AuthenticationError::Missing)?;
         let auth_context = AuthContext {
             schedule: &sa.schedule,
             transcript: &sa.transcript,

@@ -53,11 +53,7 @@ impl Config {
 
     /// Replaces the identity, pre-shared keys and certificate.
     pub fn set_credentials(&mut self, credentials: Credentials) {
-        let Credentials {
-            identity,
-            pre_shared_keys,
-            certificate,
-        } = credentials;
+        let Credentials { identity, pre_shared_keys, certificate } = credentials;
         self.identity = identity;
         self.pre_shared_keys = pre_shared_keys;
         self.certificate = certificate;

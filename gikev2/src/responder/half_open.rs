@@ -20,10 +20,7 @@ pub struct HalfOpenTable<Name = u64> {
 
 impl<Name> Default for HalfOpenTable<Name> {
     fn default() -> Self {
-        Self {
-            by_source: BTreeMap::new(),
-            total: 0,
-        }
+        Self { by_source: BTreeMap::new(), total: 0 }
     }
 }
 
@@ -54,9 +51,7 @@ impl<Name: Ord + Copy> HalfOpenTable<Name> {
     }
 
     fn count_for_source(&self, source: IpAddr) -> usize {
-        self.by_source
-            .get(&source_prefix(source))
-            .map_or(0, BTreeMap::len)
+        self.by_source.get(&source_prefix(source)).map_or(0, BTreeMap::len)
     }
 
     /// Returns whether an IKE_SA_INIT request from `source` needs a cookie to prove its address.
@@ -65,9 +60,8 @@ impl<Name: Ord + Copy> HalfOpenTable<Name> {
     /// low enough that spoofed requests cannot displace an existing SA or use more than half of
     /// `max_registrations`.
     pub(super) fn requires_cookie(&self, source: IpAddr, limits: &Limits) -> bool {
-        let limit = limits
-            .effective_capacity(limits.max_half_open)
-            .min(limits.max_registrations / 2);
+        let limit =
+            limits.effective_capacity(limits.max_half_open).min(limits.max_registrations / 2);
         self.total >= limits.cookie_threshold.min(limit)
             || self.count_for_source(source) >= limits.cookie_threshold_per_source
     }
@@ -80,10 +74,8 @@ impl<Name: Ord + Copy> HalfOpenTable<Name> {
         requester: IpAddr,
     ) -> Option<Name> {
         let prefix = source_prefix(requester);
-        let (_, sas) = self
-            .by_source
-            .iter()
-            .find(|(other, sas)| **other != prefix && sas.len() > limit)?;
+        let (_, sas) =
+            self.by_source.iter().find(|(other, sas)| **other != prefix && sas.len() > limit)?;
         sas.first_key_value().map(|(oldest, _)| *oldest)
     }
 
@@ -93,10 +85,8 @@ impl<Name: Ord + Copy> HalfOpenTable<Name> {
     /// Sources with similar numbers of SAs should not displace each other. This method therefore
     /// returns `None` if the source has fewer than `2 * (n + 1)` SAs, where `requester` has `n`.
     fn find_sa_to_evict(&self, requester: IpAddr) -> Option<(Name, Instant)> {
-        let (prefix, min_count) = (
-            source_prefix(requester),
-            2 * (self.count_for_source(requester) + 1),
-        );
+        let (prefix, min_count) =
+            (source_prefix(requester), 2 * (self.count_for_source(requester) + 1));
         let others = self.by_source.iter().filter(|(other, _)| **other != prefix);
         let (_, busiest) = others.max_by_key(|(_, sas)| sas.len())?;
         let (oldest, created_at) = busiest.first_key_value()?;
@@ -185,30 +175,15 @@ mod tests {
         let mut half_open = HalfOpenTable::default();
         half_open.insert(now, SOURCE, 5);
         half_open.insert(later, SOURCE, 9);
-        assert_eq!(
-            half_open.check_capacity(now, SOURCE, 3, 2),
-            HalfOpenAdmission::Full
-        );
-        assert_eq!(
-            half_open.check_capacity(later, SOURCE, 3, 2),
-            HalfOpenAdmission::Evict(5)
-        );
-        assert_eq!(
-            half_open.check_capacity(now, OTHER_SOURCE, 3, 2),
-            HalfOpenAdmission::Free
-        );
+        assert_eq!(half_open.check_capacity(now, SOURCE, 3, 2), HalfOpenAdmission::Full);
+        assert_eq!(half_open.check_capacity(later, SOURCE, 3, 2), HalfOpenAdmission::Evict(5));
+        assert_eq!(half_open.check_capacity(now, OTHER_SOURCE, 3, 2), HalfOpenAdmission::Free);
         half_open.insert(now, OTHER_SOURCE, 10);
-        assert_eq!(
-            half_open.check_capacity(later, OTHER_SOURCE, 3, 2),
-            HalfOpenAdmission::Full
-        );
+        assert_eq!(half_open.check_capacity(later, OTHER_SOURCE, 3, 2), HalfOpenAdmission::Full);
         half_open.remove(SOURCE, 5);
         half_open.remove(SOURCE, 5);
         assert_eq!(half_open.sa_count(), 2);
-        assert_eq!(
-            half_open.check_capacity(now, OTHER_SOURCE, 3, 2),
-            HalfOpenAdmission::Free
-        );
+        assert_eq!(half_open.check_capacity(now, OTHER_SOURCE, 3, 2), HalfOpenAdmission::Free);
     }
 
     #[test]
@@ -218,10 +193,7 @@ mod tests {
         for serial in 1..=6 {
             half_open.insert(now, SOURCE, serial);
         }
-        assert_eq!(
-            half_open.check_capacity(now, SOURCE, 6, 256),
-            HalfOpenAdmission::Full
-        );
+        assert_eq!(half_open.check_capacity(now, SOURCE, 6, 256), HalfOpenAdmission::Full);
         for oldest in 1..=2 {
             assert_eq!(
                 half_open.check_capacity(now, OTHER_SOURCE, 6, 256),
@@ -230,20 +202,11 @@ mod tests {
             half_open.remove(SOURCE, oldest);
             half_open.insert(now, OTHER_SOURCE, 10 + oldest);
         }
-        assert_eq!(
-            half_open.check_capacity(now, OTHER_SOURCE, 6, 256),
-            HalfOpenAdmission::Full
-        );
+        assert_eq!(half_open.check_capacity(now, OTHER_SOURCE, 6, 256), HalfOpenAdmission::Full);
         let third = IpAddr::V4(std::net::Ipv4Addr::new(192, 0, 2, 3));
-        assert_eq!(
-            half_open.find_sa_to_evict_after_grace_period(now, third),
-            None
-        );
+        assert_eq!(half_open.find_sa_to_evict_after_grace_period(now, third), None);
         let later = now + EVICTION_GRACE_PERIOD;
-        assert_eq!(
-            half_open.find_sa_to_evict_after_grace_period(later, third),
-            Some(3)
-        );
+        assert_eq!(half_open.find_sa_to_evict_after_grace_period(later, third), Some(3));
     }
 
     #[test]
@@ -257,10 +220,7 @@ mod tests {
         assert_eq!(half_open.count_for_source(address("2001:db8::3")), 2);
         assert_eq!(half_open.count_for_source(address("2001:db8:0:1::1")), 0);
         assert_eq!(
-            (
-                half_open.count_for_source(SOURCE),
-                half_open.count_for_source(OTHER_SOURCE)
-            ),
+            (half_open.count_for_source(SOURCE), half_open.count_for_source(OTHER_SOURCE)),
             (1, 0)
         );
         half_open.remove(address("2001:db8::1"), 1);
@@ -269,10 +229,7 @@ mod tests {
 
     #[test]
     fn requires_cookie_at_half_of_registration_limit() {
-        let limits = Limits {
-            max_registrations: 4,
-            ..Limits::default()
-        };
+        let limits = Limits { max_registrations: 4, ..Limits::default() };
         let now = Instant::now();
         let mut half_open = HalfOpenTable::default();
         half_open.insert(now, SOURCE, 1);
@@ -283,11 +240,8 @@ mod tests {
 
     #[test]
     fn requires_cookie_from_busy_source_only() {
-        let limits = Limits {
-            cookie_threshold: 4,
-            cookie_threshold_per_source: 1,
-            ..Limits::default()
-        };
+        let limits =
+            Limits { cookie_threshold: 4, cookie_threshold_per_source: 1, ..Limits::default() };
         let now = Instant::now();
         let mut half_open = HalfOpenTable::default();
         assert!(!half_open.requires_cookie(SOURCE, &limits));

@@ -124,10 +124,7 @@ impl CachedResponse {
     /// Returns the cached response's datagrams, or an empty list if they were resent too recently.
     /// If a datagram exceeds `size` bytes, returns the response in minimum-size fragments instead.
     fn prepare_retransmission(&mut self, now: Instant, size: usize) -> Vec<Vec<u8>> {
-        if self
-            .retransmitted_at
-            .is_some_and(|last| now < last + MIN_RETRANSMIT_INTERVAL)
-        {
+        if self.retransmitted_at.is_some_and(|last| now < last + MIN_RETRANSMIT_INTERVAL) {
             return Vec::new();
         }
         self.retransmitted_at = Some(now);
@@ -224,9 +221,7 @@ impl IkeSa {
     /// Sets the time at which this SA times out as idle. The deadline is never set earlier than
     /// `self.keep_open_until`.
     pub(super) fn set_idle_deadline(&mut self, deadline: Instant) {
-        self.deadline = self
-            .keep_open_until
-            .map_or(deadline, |kept| kept.max(deadline));
+        self.deadline = self.keep_open_until.map_or(deadline, |kept| kept.max(deadline));
     }
 
     /// Prevents this SA from timing out as idle before `deadline`. Later exchanges cannot shorten
@@ -322,8 +317,7 @@ impl IkeSa {
         let chain = PayloadChain::write(payloads)?;
         let header = self.build_header(exchange, true, message_id);
         if exchange == ExchangeType::IKE_INTERMEDIATE {
-            self.schedule
-                .update_intermediate_mac(Role::Responder, &header, 0, &chain)?;
+            self.schedule.update_intermediate_mac(Role::Responder, &header, 0, &chain)?;
         }
         let fragment_size = self.peer.fragmentation.then_some(self.fragment_size);
         let datagrams = self.schedule.seal(&header, &chain, fragment_size)?;
@@ -332,8 +326,7 @@ impl IkeSa {
             // If the path MTU is low, the response may have to be resent in small fragments.
             // Encrypt and cache those fragments now. At retransmission time, the plaintext is no
             // longer available and the keys may have changed.
-            self.schedule
-                .seal_small_fragments(&header, &chain, &datagrams)
+            self.schedule.seal_small_fragments(&header, &chain, &datagrams)
         } else {
             Vec::new()
         };

@@ -65,10 +65,7 @@ impl Responder {
         rekey: &InbandRekey,
         entropy: &mut dyn Entropy,
     ) -> Result<(), InbandRekeyError> {
-        let mut sa = self
-            .sas
-            .remove(&ike_sa.0)
-            .ok_or(InbandRekeyError::Unavailable)?;
+        let mut sa = self.sas.remove(&ike_sa.0).ok_or(InbandRekeyError::Unavailable)?;
         let outcome =
             self.send_inband_rekey_on_sa(&mut ExchangeContext { now, entropy }, &mut sa, rekey);
         self.reinsert_or_destroy_sa(sa, SaDisposition::Keep);
@@ -96,9 +93,7 @@ impl Responder {
 fn build_payloads(sa: &IkeSa, rekey: &InbandRekey) -> Result<Vec<Payload>, InbandRekeyError> {
     let (gsa, rekey, data) = match rekey {
         InbandRekey::Deletes(deletes) if deletes.is_empty() => {
-            return Err(InbandRekeyError::Content(
-                "the list of SAs to delete is empty",
-            ));
+            return Err(InbandRekeyError::Content("the list of SAs to delete is empty"));
         }
         InbandRekey::Deletes(deletes) => {
             return Ok(deletes.iter().cloned().map(Payload::Delete).collect());
@@ -107,10 +102,7 @@ fn build_payloads(sa: &IkeSa, rekey: &InbandRekey) -> Result<Vec<Payload>, Inban
     };
     policy::validate_gsa(gsa, &[], GsaExchangeKind::InbandRekey)
         .map_err(InbandRekeyError::Content)?;
-    let default_key = sa
-        .schedule
-        .derive_key_wrap_key()
-        .map_err(|_| InbandRekeyError::Encoding)?;
+    let default_key = sa.schedule.derive_key_wrap_key().map_err(|_| InbandRekeyError::Encoding)?;
     let encoding = |_: WrapError| InbandRekeyError::Encoding;
     let rekey = match (gsa.rekey_sa_policy(), rekey) {
         (None, None) => None,

@@ -21,10 +21,7 @@ impl Responder {
         let State::KeyExchange(method) = sa.state else {
             return SaDisposition::Keep;
         };
-        let peer_ke = request
-            .key_exchange
-            .as_ref()
-            .filter(|peer_ke| peer_ke.method == method);
+        let peer_ke = request.key_exchange.as_ref().filter(|peer_ke| peer_ke.method == method);
         let result = peer_ke.map(|peer_ke| {
             key_exchange::respond_to_key_exchange(method, &peer_ke.data, cx.entropy)
         });

@@ -12,9 +12,7 @@ pub struct PeerSaTable<Name = u64> {
 
 impl<Name> Default for PeerSaTable<Name> {
     fn default() -> Self {
-        Self {
-            by_identity: BTreeMap::new(),
-        }
+        Self { by_identity: BTreeMap::new() }
     }
 }
 
@@ -31,10 +29,7 @@ impl<Name: Ord + Copy> PeerSaTable<Name> {
     /// Adds an IKE SA for a peer. If the peer now exceeds `limit`, returns its oldest SA for the
     /// caller to evict. The new SA is never chosen.
     pub fn insert(&mut self, identity: &Identification, id: Name, limit: usize) -> Option<Name> {
-        let sas = self
-            .by_identity
-            .entry(normalize_identity(identity))
-            .or_default();
+        let sas = self.by_identity.entry(normalize_identity(identity)).or_default();
         sas.insert(id);
         let oldest = sas.iter().copied().find(|other| *other != id);
         oldest.filter(|_| sas.len() > limit)
@@ -58,10 +53,7 @@ mod tests {
 
     #[test]
     fn peer_over_limit_evicts_only_its_own_oldest_sa() {
-        let (one, same) = (
-            Identification::from_fqdn("m-1"),
-            Identification::from_fqdn("M-1"),
-        );
+        let (one, same) = (Identification::from_fqdn("m-1"), Identification::from_fqdn("M-1"));
         let other = Identification::from_fqdn("m-2");
         let mut peers = PeerSaTable::default();
         assert_eq!(peers.insert(&other, 1, 2), None);

@@ -65,10 +65,7 @@ impl Responder {
             MessageIdStatus::Next => {}
         }
         let key_wrap = sa.schedule.suite().key_wrap;
-        if !sa
-            .state
-            .allows_exchange(header.exchange, key_wrap, self.config.childless)
-        {
+        if !sa.state.allows_exchange(header.exchange, key_wrap, self.config.childless) {
             return SaDisposition::Keep;
         }
         let (chain, flags) = match sa.schedule.open(cx.now, &message, &mut sa.reassembly) {
@@ -118,8 +115,7 @@ impl Responder {
         match header.exchange {
             ExchangeType::IKE_INTERMEDIATE => {
                 let updated =
-                    sa.schedule
-                        .update_intermediate_mac(Role::Initiator, header, flags, chain);
+                    sa.schedule.update_intermediate_mac(Role::Initiator, header, flags, chain);
                 if updated.is_err() {
                     return SaDisposition::Remove;
                 }
@@ -276,9 +272,7 @@ impl Responder {
         if !expected || !matches!(message.protected, Some(ProtectedPayload::Unfragmented(_))) {
             return SaDisposition::Keep;
         }
-        let opened = sa
-            .schedule
-            .open(cx.now, message, &mut ReassemblyBuffer::default());
+        let opened = sa.schedule.open(cx.now, message, &mut ReassemblyBuffer::default());
         if !matches!(opened, DecryptOutcome::Complete(..)) {
             return SaDisposition::Keep;
         }
@@ -288,10 +282,8 @@ impl Responder {
         sa.pending_exchange = None;
         sa.set_idle_deadline(cx.now + self.config.limits.idle_timeout);
         if let Some(identity) = sa.identity.clone() {
-            self.events.push_back(Event::InbandRekeyed {
-                ike_sa: IkeSaHandle(sa.serial),
-                identity,
-            });
+            self.events
+                .push_back(Event::InbandRekeyed { ike_sa: IkeSaHandle(sa.serial), identity });
         }
         if std::mem::take(&mut sa.close_after_response) {
             return self.close_ike_sa(cx, sa);

@@ -85,9 +85,7 @@ impl Responder {
         {
             return Err(RegistrationResponseError::Stale);
         }
-        self.sas
-            .remove(&handle.ike_sa)
-            .ok_or(RegistrationResponseError::Stale)
+        self.sas.remove(&handle.ike_sa).ok_or(RegistrationResponseError::Stale)
     }
 
     /// Sends an error response to the pending registration. The IKE SA stays open so that the
@@ -123,23 +121,11 @@ impl Responder {
             let reason = RejectReason::InvalidPayloads("GSA_REGISTRATION without IDg");
             return self.reject_request(cx, sa, reply_path, header, reason);
         };
-        let leave_reasons = [
-            NotifyType::NO_PROPOSAL_CHOSEN,
-            NotifyType::REGISTRATION_FAILED,
-        ];
-        if let Some(reason) = leave_reasons
-            .into_iter()
-            .find(|reason| request.has_notify(*reason))
-        {
+        let leave_reasons = [NotifyType::NO_PROPOSAL_CHOSEN, NotifyType::REGISTRATION_FAILED];
+        if let Some(reason) = leave_reasons.into_iter().find(|reason| request.has_notify(*reason)) {
             sa.set_idle_deadline(cx.now + self.config.limits.idle_timeout);
             let (ike_sa, remote) = (IkeSaHandle(sa.serial), reply_path.remote);
-            self.events.push_back(Event::Left {
-                ike_sa,
-                identity,
-                group,
-                reason,
-                remote,
-            });
+            self.events.push_back(Event::Left { ike_sa, identity, group, reason, remote });
             return self.send_response(sa, reply_path, header, &[]);
         }
         self.emit_registration_request(cx, sa, header, request, Vec::new())
@@ -182,17 +168,13 @@ impl Responder {
             .and_then(Notify::data_as_spis)
             .unwrap_or_default();
         used_traffic_keys.truncate(MAX_USAGE_REPORT_SPIS);
-        let (Ok(acknowledgement_key), Some(proposal)) = (
-            sa.schedule.derive_acknowledgement_key(),
-            sa.schedule.suite().ike_proposal(),
-        ) else {
+        let (Ok(acknowledgement_key), Some(proposal)) =
+            (sa.schedule.derive_acknowledgement_key(), sa.schedule.suite().ike_proposal())
+        else {
             return SaDisposition::Remove;
         };
         self.events.push_back(Event::Registration {
-            handle: RegistrationHandle {
-                ike_sa: sa.serial,
-                message_id: header.message_id,
-            },
+            handle: RegistrationHandle { ike_sa: sa.serial, message_id: header.message_id },
             request: Box::new(RegistrationRequest {
                 identity,
                 certificate: sa.certificate.clone(),
@@ -261,9 +243,7 @@ fn build_kd_payload(
         unknown: Vec::new(),
     };
     for (key_id, key) in &keys.plain_wrap_keys {
-        member
-            .wrap_keys
-            .push(wrap_with_default_key(default_key, *key_id, key)?);
+        member.wrap_keys.push(wrap_with_default_key(default_key, *key_id, key)?);
     }
     let data = keys.data.iter().map(|(spi, key)| (*spi, key));
     build_key_download(default_key, rekey, data, member)

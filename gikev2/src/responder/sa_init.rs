@@ -44,9 +44,7 @@ impl Responder {
         if header.message_id != 0 || header.initiator_spi.is_zero() {
             return;
         }
-        if let Some(serial) = self
-            .by_sa_init
-            .get(&(reply_path.remote, header.initiator_spi))
+        if let Some(serial) = self.by_sa_init.get(&(reply_path.remote, header.initiator_spi))
             && let Some(sa) = self.sas.get_mut(serial)
             && let Some(response) = sa.retransmit_sa_init_response(cx.now, message)
         {
@@ -77,14 +75,12 @@ impl Responder {
         let message = Message::parse(datagram).map_err(SaInitRejection::from_parse_error)?;
         let request = Payloads::group_by_type(message.unencrypted)
             .map_err(SaInitRejection::from_parse_error)?;
-        let (Some(offer), Some(peer_ke), Some(nonce)) = (
-            &request.security_association,
-            &request.key_exchange,
-            &request.nonce,
-        ) else {
-            return Err(SaInitRejection::new_invalid_syntax(
-                RejectReason::InvalidPayloads("IKE_SA_INIT without SA, KE or nonce"),
-            ));
+        let (Some(offer), Some(peer_ke), Some(nonce)) =
+            (&request.security_association, &request.key_exchange, &request.nonce)
+        else {
+            return Err(SaInitRejection::new_invalid_syntax(RejectReason::InvalidPayloads(
+                "IKE_SA_INIT without SA, KE or nonce",
+            )));
         };
         self.check_cookie(cx, reply_path, header, &request, &nonce.0)?;
         let evicted = self.check_ike_sa_capacity(cx.now, reply_path.remote)?;
@@ -119,12 +115,8 @@ impl Responder {
         let schedule = KeySchedule::new(Role::Responder, suite, init_params, &shared)
             .map_err(|_| SaInitRejection::new_no_proposal_chosen())?;
 
-        let detection = nat::detect_nat(
-            header,
-            reply_path.local,
-            reply_path.remote,
-            &request.notifies,
-        );
+        let detection =
+            nat::detect_nat(header, reply_path.local, reply_path.remote, &request.notifies);
         let peer = PeerInfo {
             fragmentation: request.has_notify(NotifyType::IKEV2_FRAGMENTATION_SUPPORTED),
             is_getvpn: self.config.private_extensions && request.has_getvpn_vendor_id(),
@@ -133,13 +125,8 @@ impl Responder {
             nat_detected: detection.is_nat_detected(),
         };
         let mut payloads = vec![
-            Payload::SecurityAssociation(SecurityAssociation {
-                proposals: vec![selected],
-            }),
-            Payload::KeyExchange(KeyExchange {
-                method: suite.method,
-                data: public_value,
-            }),
+            Payload::SecurityAssociation(SecurityAssociation { proposals: vec![selected] }),
+            Payload::KeyExchange(KeyExchange { method: suite.method, data: public_value }),
             Payload::Nonce(Nonce(local_nonce)),
         ];
         if request.has_notify(NotifyType::NAT_DETECTION_SOURCE_IP) {
@@ -152,36 +139,24 @@ impl Responder {
             ));
         }
         if peer.fragmentation {
-            payloads.push(Payload::from_notify_type(
-                NotifyType::IKEV2_FRAGMENTATION_SUPPORTED,
-            ));
+            payloads.push(Payload::from_notify_type(NotifyType::IKEV2_FRAGMENTATION_SUPPORTED));
         }
         if suite.additional_method.is_some() {
-            payloads.push(Payload::from_notify_type(
-                NotifyType::INTERMEDIATE_EXCHANGE_SUPPORTED,
-            ));
+            payloads.push(Payload::from_notify_type(NotifyType::INTERMEDIATE_EXCHANGE_SUPPORTED));
         }
         if self.config.childless {
-            payloads.push(Payload::from_notify_type(
-                NotifyType::CHILDLESS_IKEV2_SUPPORTED,
-            ));
+            payloads.push(Payload::from_notify_type(NotifyType::CHILDLESS_IKEV2_SUPPORTED));
         }
         payloads.push(Payload::Notify(Notify::new_signature_hash_algorithms(
             &authentication::SUPPORTED_SIGNATURE_HASHES,
         )));
         if let Some(credentials) = &self.config.certificate {
-            payloads.push(Payload::CertificateRequest(
-                credentials.build_certificate_request(),
-            ));
+            payloads.push(Payload::CertificateRequest(credentials.build_certificate_request()));
         }
         if peer.is_getvpn {
             payloads.push(Payload::VendorId(VendorId::new_getvpn()));
         }
-        let response_header = Header {
-            responder_spi,
-            flags: Flags::new(false, true),
-            ..*header
-        };
+        let response_header = Header { responder_spi, flags: Flags::new(false, true), ..*header };
         let response = write_unencrypted(&response_header, &payloads)
             .map_err(|_| SaInitRejection::new_no_proposal_chosen())?;
 
@@ -190,17 +165,12 @@ impl Responder {
         }
         let serial = self.next_serial;
         self.next_serial += 1;
-        let transcript = Transcript {
-            request: datagram.to_vec(),
-            response: response.clone(),
-        };
+        let transcript = Transcript { request: datagram.to_vec(), response: response.clone() };
         let (now, config) = (cx.now, &self.config);
         let sa = IkeSa::new(now, config, serial, reply_path, peer, schedule, transcript);
-        self.half_open
-            .insert(cx.now, reply_path.remote.ip(), serial);
+        self.half_open.insert(cx.now, reply_path.remote.ip(), serial);
         self.by_spi.insert(responder_spi, serial);
-        self.by_sa_init
-            .insert((reply_path.remote, header.initiator_spi), serial);
+        self.by_sa_init.insert((reply_path.remote, header.initiator_spi), serial);
         self.insert_sa(sa);
         self.queue_datagrams(reply_path, vec![response]);
         Ok(())
@@ -227,10 +197,7 @@ impl Responder {
             return Ok(());
         }
         let cookie = self.cookies.generate(nonce, remote, spi);
-        Err(SaInitRejection::new_retry_response(
-            NotifyType::COOKIE,
-            &cookie,
-        ))
+        Err(SaInitRejection::new_retry_response(NotifyType::COOKIE, &cookie))
     }
 
     /// Checks whether there is room for another IKE SA. Returns the half-open SA to drop first, if
@@ -252,29 +219,21 @@ impl Responder {
         if self.sas.len() >= limits.effective_capacity(limits.max_ike_sas) {
             return Err(SaInitRejection::new_silent_drop(RejectReason::IkeSaLimit));
         }
-        let (max_half_open, per_source) = (
-            limits.effective_capacity(limits.max_half_open),
-            limits.max_half_open_per_source,
-        );
-        match self
-            .half_open
-            .check_capacity(now, remote.ip(), max_half_open, per_source)
-        {
+        let (max_half_open, per_source) =
+            (limits.effective_capacity(limits.max_half_open), limits.max_half_open_per_source);
+        match self.half_open.check_capacity(now, remote.ip(), max_half_open, per_source) {
             HalfOpenAdmission::Free if self.in_progress.len() >= limits.max_registrations => {
                 let half = (limits.max_registrations / 2).max(1);
                 let oldest = self.half_open.find_sa_over_source_limit(half, remote.ip());
-                let idle = || {
-                    self.half_open
-                        .find_sa_to_evict_after_grace_period(now, remote.ip())
-                };
+                let idle = || self.half_open.find_sa_to_evict_after_grace_period(now, remote.ip());
                 let full = || SaInitRejection::new_silent_drop(RejectReason::RegistrationLimit);
                 oldest.or_else(idle).map(Some).ok_or_else(full)
             }
             HalfOpenAdmission::Free => Ok(None),
             HalfOpenAdmission::Evict(oldest) => Ok(Some(oldest)),
-            HalfOpenAdmission::Full => Err(SaInitRejection::new_silent_drop(
-                RejectReason::HalfOpenLimit,
-            )),
+            HalfOpenAdmission::Full => {
+                Err(SaInitRejection::new_silent_drop(RejectReason::HalfOpenLimit))
+            }
         }
     }
 
@@ -297,10 +256,7 @@ impl Responder {
         request: &Header,
         notify: Notify,
     ) {
-        let header = Header {
-            flags: Flags::new(false, true),
-            ..*request
-        };
+        let header = Header { flags: Flags::new(false, true), ..*request };
         if let Ok(response) = write_unencrypted(&header, &[Payload::Notify(notify)]) {
             self.queue_datagrams(reply_path, vec![response]);
         }
@@ -316,26 +272,17 @@ struct SaInitRejection {
 
 impl SaInitRejection {
     fn new(notify_type: NotifyType, reason: RejectReason) -> Self {
-        Self {
-            notify: Some(Notify::without_data(notify_type)),
-            reason: Some(reason),
-        }
+        Self { notify: Some(Notify::without_data(notify_type)), reason: Some(reason) }
     }
 
     fn new_no_proposal_chosen() -> Self {
-        Self::new(
-            NotifyType::NO_PROPOSAL_CHOSEN,
-            RejectReason::NoProposalChosen,
-        )
+        Self::new(NotifyType::NO_PROPOSAL_CHOSEN, RejectReason::NoProposalChosen)
     }
 
     /// Creates a rejection that asks the peer to retry IKE_SA_INIT. The rejection is not reported
     /// to the application.
     fn new_retry_response(notify_type: NotifyType, data: &[u8]) -> Self {
-        Self {
-            notify: Some(Notify::new(notify_type, data)),
-            reason: None,
-        }
+        Self { notify: Some(Notify::new(notify_type, data)), reason: None }
     }
 
     fn new_invalid_syntax(reason: RejectReason) -> Self {
@@ -343,10 +290,7 @@ impl SaInitRejection {
     }
 
     fn new_silent_drop(reason: RejectReason) -> Self {
-        Self {
-            notify: None,
-            reason: Some(reason),
-        }
+        Self { notify: None, reason: Some(reason) }
     }
 
     fn from_parse_error(error: ParseError) -> Self {

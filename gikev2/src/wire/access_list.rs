@@ -83,14 +83,8 @@ impl AccessList {
     /// # Errors
     /// [`WriteError`] if there are too many entries or an entry mixes address families.
     pub fn write(&self, writer: &mut Writer) -> Result<(), WriteError> {
-        check_size_limit(
-            "access list entries",
-            MAX_ACCESS_LIST_ENTRIES,
-            self.entries.len(),
-        )?;
-        self.entries
-            .iter()
-            .try_for_each(|entry| entry.write(writer))
+        check_size_limit("access list entries", MAX_ACCESS_LIST_ENTRIES, self.entries.len())?;
+        self.entries.iter().try_for_each(|entry| entry.write(writer))
     }
 }
 

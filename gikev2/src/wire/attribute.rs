@@ -48,13 +48,8 @@ impl Attribute {
                 value: reader.read_u16("attribute value")?,
             });
         }
-        let value = reader
-            .read_length_prefixed_value("attribute value")?
-            .to_vec();
-        Ok(Self::Long {
-            attribute_type,
-            value,
-        })
+        let value = reader.read_length_prefixed_value("attribute value")?.to_vec();
+        Ok(Self::Long { attribute_type, value })
     }
 
     /// Encodes the attribute.
@@ -66,24 +61,18 @@ impl Attribute {
             return Err(WriteError::invalid_value("attribute type", "below 32768"));
         }
         match self {
-            Self::Short {
-                attribute_type,
-                value,
-            } => {
+            Self::Short { attribute_type, value } => {
                 writer.write_short_attribute(*attribute_type, *value);
                 Ok(())
             }
-            Self::Long {
-                attribute_type,
-                value,
-            } => writer.write_long_attribute(*attribute_type, value),
+            Self::Long { attribute_type, value } => {
+                writer.write_long_attribute(*attribute_type, value)
+            }
         }
     }
 
     pub(crate) fn write_all(attributes: &[Self], writer: &mut Writer) -> Result<(), WriteError> {
-        attributes
-            .iter()
-            .try_for_each(|attribute| attribute.write(writer))
+        attributes.iter().try_for_each(|attribute| attribute.write(writer))
     }
 }
 

@@ -45,15 +45,9 @@ impl Authentication {
             AuthenticationMethod::DIGITAL_SIGNATURE => {
                 let length = usize::from(reader.read_u8("ASN.1 length")?);
                 let algorithm_identifier = reader.take("algorithm identifier", length)?.to_vec();
-                Ok(Self::Signature {
-                    algorithm_identifier,
-                    signature: reader.take_rest().to_vec(),
-                })
+                Ok(Self::Signature { algorithm_identifier, signature: reader.take_rest().to_vec() })
             }
-            method => Ok(Self::Other {
-                method,
-                data: reader.take_rest().to_vec(),
-            }),
+            method => Ok(Self::Other { method, data: reader.take_rest().to_vec() }),
         }
     }
 
@@ -62,10 +56,7 @@ impl Authentication {
         writer.write_bytes(&[0; 3]);
         match self {
             Self::SharedKey(data) | Self::Other { data, .. } => writer.write_bytes(data),
-            Self::Signature {
-                algorithm_identifier,
-                signature,
-            } => {
+            Self::Signature { algorithm_identifier, signature } => {
                 let length = length_to_u8("algorithm identifier", algorithm_identifier.len())?;
                 writer.write_u8(length);
                 writer.write_bytes(algorithm_identifier);

@@ -27,10 +27,7 @@ pub struct CertificateRequest {
 impl Certificate {
     /// Creates a CERT payload from a DER X.509 certificate.
     pub fn from_x509_der(der: &[u8]) -> Self {
-        Self {
-            encoding: CertificateEncoding::X509_SIGNATURE,
-            data: der.to_vec(),
-        }
+        Self { encoding: CertificateEncoding::X509_SIGNATURE, data: der.to_vec() }
     }
 
     pub(crate) fn parse(reader: &mut Reader<'_>) -> Result<Self, ParseError> {

@@ -32,10 +32,7 @@ pub enum Delete {
 impl Delete {
     /// Creates a Delete for all ESP SAs of the group.
     pub fn for_all_data_sas() -> Self {
-        Self::Data {
-            protocol: ProtocolId::ESP,
-            spis: vec![Spi::ZERO],
-        }
+        Self::Data { protocol: ProtocolId::ESP, spis: vec![Spi::ZERO] }
     }
 
     /// Creates a Delete payload that excludes its recipients from the group.

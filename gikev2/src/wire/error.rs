@@ -98,31 +98,17 @@ impl FieldLocation {
 
     /// Returns a [`ParseError::Value`] for this field.
     pub fn invalid_value_error(self, expected: &'static str, found: impl Into<u64>) -> ParseError {
-        ParseError::Value {
-            field: self.name,
-            offset: self.offset,
-            expected,
-            found: found.into(),
-        }
+        ParseError::Value { field: self.name, offset: self.offset, expected, found: found.into() }
     }
 
     /// Returns a [`ParseError::Length`] for this field.
     pub fn length_error(self, expected: &'static str, found: usize) -> ParseError {
-        ParseError::Length {
-            field: self.name,
-            offset: self.offset,
-            expected,
-            found,
-        }
+        ParseError::Length { field: self.name, offset: self.offset, expected, found }
     }
 
     /// Returns a [`ParseError::TooMany`] for this field.
     pub fn too_many_items_error(self, limit: usize) -> ParseError {
-        ParseError::TooMany {
-            field: self.name,
-            offset: self.offset,
-            limit,
-        }
+        ParseError::TooMany { field: self.name, offset: self.offset, limit }
     }
 
     /// Returns a [`ParseError::Duplicate`] for this field.

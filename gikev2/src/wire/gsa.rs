@@ -56,9 +56,7 @@ pub(crate) fn find_transform(
     transforms: &[Transform],
     transform_type: TransformType,
 ) -> Option<&Transform> {
-    transforms
-        .iter()
-        .find(|transform| transform.transform_type == transform_type)
+    transforms.iter().find(|transform| transform.transform_type == transform_type)
 }
 
 impl GroupSecurityAssociation {

@@ -88,14 +88,7 @@ impl Header {
         let flags = Flags(reader.read_u8("flags")?);
         let message_id = reader.read_u32("message ID")?;
         check_message_length(&mut reader, datagram)?;
-        Ok(Self {
-            initiator_spi,
-            responder_spi,
-            next_payload,
-            exchange,
-            flags,
-            message_id,
-        })
+        Ok(Self { initiator_spi, responder_spi, next_payload, exchange, flags, message_id })
     }
 
     /// Encodes the header for a message whose total size is `length` bytes.
@@ -107,12 +100,7 @@ impl Header {
         let mut bytes = [0; HEADER_LENGTH];
         bytes[..8].copy_from_slice(&self.initiator_spi.0);
         bytes[8..16].copy_from_slice(&self.responder_spi.0);
-        let kind = [
-            self.next_payload.0,
-            IKE_VERSION,
-            self.exchange.0,
-            self.flags.0,
-        ];
+        let kind = [self.next_payload.0, IKE_VERSION, self.exchange.0, self.flags.0];
         bytes[16..20].copy_from_slice(&kind);
         bytes[20..24].copy_from_slice(&self.message_id.to_be_bytes());
         bytes[24..].copy_from_slice(&(length as u32).to_be_bytes());

@@ -59,10 +59,7 @@ impl Identification {
 
     /// Creates an identity from a type and raw data.
     pub fn new(id_type: IdType, data: &[u8]) -> Self {
-        Self {
-            id_type,
-            data: data.to_vec(),
-        }
+        Self { id_type, data: data.to_vec() }
     }
 
     /// Returns whether the identity is an IPv4 or IPv6 address.
@@ -149,8 +146,6 @@ impl fmt::Display for Identification {
             _ => {}
         }
         write!(formatter, "{name}:0x")?;
-        self.data
-            .iter()
-            .try_for_each(|byte| write!(formatter, "{byte:02x}"))
+        self.data.iter().try_for_each(|byte| write!(formatter, "{byte:02x}"))
     }
 }

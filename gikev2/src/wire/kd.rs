@@ -103,11 +103,7 @@ impl WrappedKey {
             let expected = "a multiple of 8 from 16 to 264";
             return Err(field.length_error(expected, encrypted.len()));
         }
-        Ok(Self {
-            key_id,
-            kwk_id,
-            encrypted: encrypted.to_vec(),
-        })
+        Ok(Self { key_id, kwk_id, encrypted: encrypted.to_vec() })
     }
 
     fn write(&self, writer: &mut Writer, attribute_type: u16) -> Result<(), WriteError> {
@@ -226,11 +222,7 @@ fn parse_group_key_bag(
         if sa_keys.is_empty() {
             return Err(missing);
         }
-        return Ok(KeyBag::Rekey(RekeyKeyBag {
-            spi,
-            sa_keys,
-            unknown,
-        }));
+        return Ok(KeyBag::Rekey(RekeyKeyBag { spi, sa_keys, unknown }));
     }
     let spi = Spi(reader.read_u32("key bag SPI")?);
     let (mut sa_keys, unknown) = parse_sa_keys(reader)?;
@@ -238,12 +230,7 @@ fn parse_group_key_bag(
     if !sa_keys.is_empty() {
         return Err(FieldLocation::new("SA_KEY of a data SA", offset).duplicate_field_error());
     }
-    Ok(KeyBag::Data(DataKeyBag {
-        protocol,
-        spi,
-        sa_key,
-        unknown,
-    }))
+    Ok(KeyBag::Data(DataKeyBag { protocol, spi, sa_key, unknown }))
 }
 
 /// Parses one SA's key attributes. Returns the wrapped keys (SA_KEY) and any unknown attributes.
@@ -337,8 +324,5 @@ fn parse_sender_id(attribute: &RawAttribute<'_>) -> Result<u32, ParseError> {
         let field = value.field_location("GM_SENDER_ID");
         return Err(field.length_error("1 to 4", value.remaining()));
     }
-    Ok(value
-        .take_rest()
-        .iter()
-        .fold(0, |sum, byte| (sum << 8) | u32::from(*byte)))
+    Ok(value.take_rest().iter().fold(0, |sum, byte| (sum << 8) | u32::from(*byte)))
 }

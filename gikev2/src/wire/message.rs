@@ -73,11 +73,7 @@ impl<'a> Message<'a> {
             });
             Ok(())
         })?;
-        Ok(Self {
-            header,
-            unencrypted,
-            protected,
-        })
+        Ok(Self { header, unencrypted, protected })
     }
 }
 
@@ -88,10 +84,7 @@ impl<'a> Message<'a> {
 /// A [`WriteError`] that identifies the field that cannot be encoded.
 pub fn write_unencrypted(header: &Header, payloads: &[Payload]) -> Result<Vec<u8>, WriteError> {
     let chain = PayloadChain::write(payloads)?;
-    let header = Header {
-        next_payload: chain.first,
-        ..*header
-    };
+    let header = Header { next_payload: chain.first, ..*header };
     let header = header.to_bytes(chain.bytes.len().saturating_add(HEADER_LENGTH))?;
     Ok([&header[..], &chain.bytes].concat())
 }

@@ -22,12 +22,7 @@ pub struct Notify {
 impl Notify {
     /// Creates a notification that carries `data`. It has no SPI, so it refers to the IKE SA.
     pub fn new(notify_type: NotifyType, data: &[u8]) -> Self {
-        Self {
-            protocol: ProtocolId::NONE,
-            spi: Vec::new(),
-            notify_type,
-            data: data.to_vec(),
-        }
+        Self { protocol: ProtocolId::NONE, spi: Vec::new(), notify_type, data: data.to_vec() }
     }
 
     /// Creates a notification without data. It has no SPI, so it refers to the IKE SA.
@@ -52,10 +47,7 @@ impl Notify {
 
     /// Creates a SIGNATURE_HASH_ALGORITHMS notification (RFC 7427 §4).
     pub fn new_signature_hash_algorithms(hashes: &[HashAlgorithmId]) -> Self {
-        let data: Vec<u8> = hashes
-            .iter()
-            .flat_map(|hash| hash.0.to_be_bytes())
-            .collect();
+        let data: Vec<u8> = hashes.iter().flat_map(|hash| hash.0.to_be_bytes()).collect();
         Self::new(NotifyType::SIGNATURE_HASH_ALGORITHMS, &data)
     }
 
@@ -104,12 +96,7 @@ impl Notify {
         let spi_size = usize::from(reader.read_u8("notify SPI size")?);
         let notify_type = NotifyType(reader.read_u16("notify message type")?);
         let spi = reader.take("notify SPI", spi_size)?.to_vec();
-        Ok(Self {
-            protocol,
-            spi,
-            notify_type,
-            data: reader.take_rest().to_vec(),
-        })
+        Ok(Self { protocol, spi, notify_type, data: reader.take_rest().to_vec() })
     }
 
     pub(crate) fn write(&self, writer: &mut Writer) -> Result<(), WriteError> {

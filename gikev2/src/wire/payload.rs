@@ -104,10 +104,7 @@ impl PayloadChain {
             let next = first_payload_type(payloads.get(index + 1..).unwrap_or_default());
             writer.write_length_prefixed("payload", [next.0, 0], |writer| payload.write(writer))?;
         }
-        Ok(Self {
-            first: first_payload_type(payloads),
-            bytes: writer.finish(),
-        })
+        Ok(Self { first: first_payload_type(payloads), bytes: writer.finish() })
     }
 
     /// Parses the payloads. Error offsets are relative to the start of the chain.
@@ -166,10 +163,7 @@ impl PayloadChain {
                 return Ok(());
             }
             if seen {
-                return Err(raw
-                    .body
-                    .field_location("AUTH payload")
-                    .duplicate_field_error());
+                return Err(raw.body.field_location("AUTH payload").duplicate_field_error());
             }
             seen = true;
             let mut body = raw.body;
@@ -203,20 +197,13 @@ pub(crate) fn for_each_payload<'a>(
     let mut count = 0;
     while payload_type != PayloadType::NONE {
         if count == MAX_PAYLOADS {
-            return Err(reader
-                .field_location("payloads")
-                .too_many_items_error(MAX_PAYLOADS));
+            return Err(reader.field_location("payloads").too_many_items_error(MAX_PAYLOADS));
         }
         count += 1;
         let next = PayloadType(reader.read_u8("next payload")?);
         let flags = reader.read_u8("payload flags")?;
         let body = reader.read_length_prefixed("payload")?;
-        visit(RawPayload {
-            payload_type,
-            next,
-            flags,
-            body,
-        })?;
+        visit(RawPayload { payload_type, next, flags, body })?;
         payload_type = match payload_type {
             PayloadType::ENCRYPTED | PayloadType::ENCRYPTED_FRAGMENT => PayloadType::NONE,
             _ => next,
@@ -335,7 +322,5 @@ impl Payload {
 
 /// Returns the type of the first payload, or `PayloadType::NONE` if the list is empty.
 fn first_payload_type(payloads: &[Payload]) -> PayloadType {
-    payloads
-        .first()
-        .map_or(PayloadType::NONE, Payload::payload_type)
+    payloads.first().map_or(PayloadType::NONE, Payload::payload_type)
 }

@@ -38,11 +38,7 @@ pub enum PrivateUseMode {
 impl PrivateUseMode {
     /// Returns `Getvpn` if the peer sent [`VENDOR_ID`], and `ThirdParty` otherwise.
     pub fn for_peer(sent_vendor_id: bool) -> Self {
-        if sent_vendor_id {
-            Self::Getvpn
-        } else {
-            Self::ThirdParty
-        }
+        if sent_vendor_id { Self::Getvpn } else { Self::ThirdParty }
     }
 
     /// Returns whether `attribute_type` is a third-party private attribute, which must be skipped.

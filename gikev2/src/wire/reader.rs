@@ -18,10 +18,7 @@ impl<'a> Reader<'a> {
 
     /// Creates a reader over `bytes`. Parse errors report the first byte as being at `offset`.
     pub fn with_offset(bytes: &'a [u8], offset: usize) -> Self {
-        Self {
-            rest: bytes,
-            offset,
-        }
+        Self { rest: bytes, offset }
     }
 
     /// Returns the offset of the next byte.

@@ -49,12 +49,7 @@ pub struct Proposal {
 impl Proposal {
     /// Creates a proposal with no SPI.
     pub fn new(number: u8, protocol: ProtocolId, transforms: Vec<Transform>) -> Self {
-        Self {
-            number,
-            protocol,
-            spi: Vec::new(),
-            transforms,
-        }
+        Self { number, protocol, spi: Vec::new(), transforms }
     }
 
     /// Returns the transforms of the given type.
@@ -62,9 +57,7 @@ impl Proposal {
         &self,
         transform_type: TransformType,
     ) -> impl Iterator<Item = &Transform> {
-        self.transforms
-            .iter()
-            .filter(move |transform| transform.transform_type == transform_type)
+        self.transforms.iter().filter(move |transform| transform.transform_type == transform_type)
     }
 }
 
@@ -82,23 +75,17 @@ pub struct Transform {
 impl Transform {
     /// Creates a transform with no attributes.
     pub fn new(transform_type: TransformType, id: u16) -> Self {
-        Self {
-            transform_type,
-            id,
-            attributes: Vec::new(),
-        }
+        Self { transform_type, id, attributes: Vec::new() }
     }
 
     /// Creates an encryption transform. `key_bits` is the Key Length attribute, which AES requires
     /// and ChaCha20-Poly1305 omits (RFC 7634 §4).
     pub fn new_encryption(id: EncryptionId, key_bits: Option<u16>) -> Self {
         let mut transform = Self::new(TransformType::ENCRYPTION, id.0);
-        transform
-            .attributes
-            .extend(key_bits.map(|value| Attribute::Short {
-                attribute_type: TransformAttributeType::KEY_LENGTH.0,
-                value,
-            }));
+        transform.attributes.extend(key_bits.map(|value| Attribute::Short {
+            attribute_type: TransformAttributeType::KEY_LENGTH.0,
+            value,
+        }));
         transform
     }
 
@@ -201,11 +188,7 @@ impl Transform {
             }
             attributes.push(Attribute::parse(reader)?);
         }
-        Ok(Self {
-            transform_type,
-            id,
-            attributes,
-        })
+        Ok(Self { transform_type, id, attributes })
     }
 
     fn write(&self, writer: &mut Writer, last: bool) -> Result<(), WriteError> {
@@ -225,9 +208,7 @@ pub(crate) fn parse_transforms(reader: &mut Reader<'_>) -> Result<Vec<Transform>
     let mut transforms = Vec::new();
     loop {
         if transforms.len() == MAX_TRANSFORMS {
-            return Err(reader
-                .field_location("transforms")
-                .too_many_items_error(MAX_TRANSFORMS));
+            return Err(reader.field_location("transforms").too_many_items_error(MAX_TRANSFORMS));
         }
         let field = reader.field_location("transform last substructure");
         let last = reader.read_u8(field.name)?;
@@ -262,9 +243,7 @@ impl SecurityAssociation {
         let mut proposals = Vec::new();
         loop {
             if proposals.len() == MAX_PROPOSALS {
-                return Err(reader
-                    .field_location("proposals")
-                    .too_many_items_error(MAX_PROPOSALS));
+                return Err(reader.field_location("proposals").too_many_items_error(MAX_PROPOSALS));
             }
             let field = reader.field_location("proposal last substructure");
             let last = reader.read_u8(field.name)?;
@@ -309,12 +288,7 @@ impl Proposal {
             return Err(count_field.length_error(expected, count));
         }
         reader.expect_end("proposal")?;
-        Ok(Self {
-            number,
-            protocol,
-            spi,
-            transforms,
-        })
+        Ok(Self { number, protocol, spi, transforms })
     }
 
     fn write(&self, writer: &mut Writer, last: bool) -> Result<(), WriteError> {

@@ -180,23 +180,14 @@ pub struct PortRange {
 
 impl PortRange {
     /// The wildcard port range. It also matches packets without ports.
-    pub const ANY: Self = Self {
-        start: 0,
-        end: u16::MAX,
-    };
+    pub const ANY: Self = Self { start: 0, end: u16::MAX };
 
     /// The OPAQUE range, which matches packets whose ports are not visible (RFC 7296 §3.13.1).
-    pub const OPAQUE: Self = Self {
-        start: u16::MAX,
-        end: 0,
-    };
+    pub const OPAQUE: Self = Self { start: u16::MAX, end: 0 };
 
     /// Creates a range that contains only `port`.
     pub fn from_port(port: u16) -> Self {
-        Self {
-            start: port,
-            end: port,
-        }
+        Self { start: port, end: port }
     }
 
     /// Returns whether `port` is in the range.
@@ -208,10 +199,7 @@ impl PortRange {
     /// range (65535 to 0).
     pub(crate) fn parse(reader: &mut Reader<'_>, field: &'static str) -> Result<Self, ParseError> {
         let location = reader.field_location(field);
-        let range = Self {
-            start: reader.read_u16(field)?,
-            end: reader.read_u16(field)?,
-        };
+        let range = Self { start: reader.read_u16(field)?, end: reader.read_u16(field)? };
         if range.start > range.end && range != Self::OPAQUE {
             let expected = "a port range with start <= end";
             return Err(location.invalid_value_error(expected, range.start));
@@ -241,11 +229,7 @@ pub struct TrafficSelector {
 impl TrafficSelector {
     /// Creates a selector that matches `addresses` with any protocol and port.
     pub fn from_addresses(addresses: AddressRange) -> Self {
-        Self {
-            protocol: 0,
-            ports: PortRange::ANY,
-            addresses,
-        }
+        Self { protocol: 0, ports: PortRange::ANY, addresses }
     }
 
     /// Parses one traffic selector.
@@ -268,11 +252,7 @@ impl TrafficSelector {
         }
         let ports = PortRange::parse(reader, "traffic selector ports")?;
         let addresses = AddressRange::parse(reader, ipv4, "traffic selector addresses")?;
-        Ok(Self {
-            protocol,
-            ports,
-            addresses,
-        })
+        Ok(Self { protocol, ports, addresses })
     }
 
     /// Writes the selector.

@@ -101,10 +101,7 @@ impl Writer {
 
     /// Overwrites already written data at `offset`. Does nothing if the range is out of bounds.
     pub fn overwrite(&mut self, offset: usize, bytes: &[u8]) {
-        if let Some(written) = self
-            .buffer
-            .get_mut(offset..offset.saturating_add(bytes.len()))
-        {
+        if let Some(written) = self.buffer.get_mut(offset..offset.saturating_add(bytes.len())) {
             written.copy_from_slice(bytes);
         }
     }
@@ -126,11 +123,7 @@ impl Writer {
 /// [`WriteError::TooLong`].
 pub fn check_size_limit(field: &'static str, limit: usize, found: usize) -> Result<(), WriteError> {
     if found > limit {
-        return Err(WriteError::TooLong {
-            field,
-            limit,
-            found,
-        });
+        return Err(WriteError::TooLong { field, limit, found });
     }
     Ok(())
 }

@@ -24,10 +24,7 @@ impl Entropy for FixedEntropy {
 }
 
 fn decode_hex(text: &str) -> Vec<u8> {
-    let digits: String = text
-        .chars()
-        .filter(|digit| !digit.is_whitespace())
-        .collect();
+    let digits: String = text.chars().filter(|digit| !digit.is_whitespace()).collect();
     hex::decode(digits).expect("hexadecimal")
 }
 
@@ -38,10 +35,7 @@ fn entropy_from_hex(text: &str) -> FixedEntropy {
 #[test]
 fn prfs_match_rfc_4231_case_2() {
     for (prf, expected) in [
-        (
-            Prf::HmacSha256,
-            "5bdcc146bf60754e6a042426089575c75a003f089d2739839dec58b964ec3843",
-        ),
+        (Prf::HmacSha256, "5bdcc146bf60754e6a042426089575c75a003f089d2739839dec58b964ec3843"),
         (
             Prf::HmacSha384,
             "af45d2e376484031617f78d2b58a6b1b9c7ef464f5a01b47e42ec3736322445e
@@ -54,10 +48,7 @@ fn prfs_match_rfc_4231_case_2() {
         ),
     ] {
         let parts: [&[u8]; 2] = [b"what do ya want ", b"for nothing?"];
-        assert!(
-            prf.verify(b"Jefe", &parts, &decode_hex(expected)),
-            "{prf:?}"
-        );
+        assert!(prf.verify(b"Jefe", &parts, &decode_hex(expected)), "{prf:?}");
         assert!(!prf.verify(b"Jefe", &parts[..1], &decode_hex(expected)));
         assert_eq!(prf.output_length(), decode_hex(expected).len());
         assert_eq!(Prf::from_id(prf.id()), Some(prf));
@@ -75,10 +66,7 @@ fn prf_plus_chains_at_most_255_blocks() {
     let mut expected = [first.as_bytes(), second.as_bytes(), third.as_bytes()].concat();
     expected.truncate(80);
     assert!(expanded.constant_time_eq(&expected));
-    assert_eq!(
-        prf.prf_plus(b"key", &[], 255 * 32).map(|key| key.len()),
-        Ok(255 * 32)
-    );
+    assert_eq!(prf.prf_plus(b"key", &[], 255 * 32).map(|key| key.len()), Ok(255 * 32));
     assert!(prf.prf_plus(b"key", &[], 255 * 32 + 1).is_err());
 }
 
@@ -109,12 +97,9 @@ fn check_key_exchange_vector(
 fn x25519_matches_rfc_7748_section_6() {
     let bob = "5dab087e624a8a4b79e17f8b83800ee66f3bb1292618b6fd1c2f8b27ff88e0eb";
     let alice = decode_hex("8520f0098930a754748b7ddcb43ef75a0dbf3a0d26381af4eba4a98eaa9b4e6a");
-    let (public, shared) = respond_to_key_exchange(
-        KeyExchangeMethod::CURVE25519,
-        &alice,
-        &mut entropy_from_hex(bob),
-    )
-    .expect("a valid value");
+    let (public, shared) =
+        respond_to_key_exchange(KeyExchangeMethod::CURVE25519, &alice, &mut entropy_from_hex(bob))
+            .expect("a valid value");
     assert_eq!(
         hex::encode(public),
         "de9edb7d7b7dc1b4d35b61c2ece435373f8343c85b78674dadfc7e146f882b4f"
@@ -172,11 +157,8 @@ fn p384_matches_rfc_5903_section_8_2() {
 fn rejects_degenerate_public_values() {
     use KeyExchangeMethod as Method;
     let pending = |method| PendingKeyExchange::new(method, &mut FixedEntropy(vec![0x11; 96]));
-    for (method, length) in [
-        (Method::CURVE25519, 32),
-        (Method::ECP_256, 64),
-        (Method::ECP_384, 96),
-    ] {
+    for (method, length) in [(Method::CURVE25519, 32), (Method::ECP_256, 64), (Method::ECP_384, 96)]
+    {
         let ours = pending(method).expect("a key");
         // The all-zero value is a small-order point on Curve25519 and is not a point on the NIST
         // curves.
@@ -185,31 +167,19 @@ fn rejects_degenerate_public_values() {
                 continue;
             }
             let expected_error = KeyExchangeError::InvalidPublicValue(method);
-            assert_eq!(
-                ours.compute_shared_secret(&value).err(),
-                Some(expected_error)
-            );
+            assert_eq!(ours.compute_shared_secret(&value).err(), Some(expected_error));
             let response =
                 respond_to_key_exchange(method, &value, &mut FixedEntropy(vec![0x22; 96]));
             assert_eq!(response.err(), Some(expected_error));
         }
         for wrong in [0, length - 1, length + 1] {
-            let expected_error = KeyExchangeError::Length {
-                method,
-                expected: length,
-                found: wrong,
-            };
-            assert_eq!(
-                ours.compute_shared_secret(&vec![1; wrong]).err(),
-                Some(expected_error)
-            );
+            let expected_error =
+                KeyExchangeError::Length { method, expected: length, found: wrong };
+            assert_eq!(ours.compute_shared_secret(&vec![1; wrong]).err(), Some(expected_error));
         }
     }
     let unsupported = pending(Method::MODP_2048).err();
-    assert_eq!(
-        unsupported,
-        Some(KeyExchangeError::Unsupported(Method::MODP_2048))
-    );
+    assert_eq!(unsupported, Some(KeyExchangeError::Unsupported(Method::MODP_2048)));
     assert!(!is_supported(Method::MODP_2048) && is_supported(Method::ML_KEM_768));
 }
 
@@ -238,9 +208,7 @@ fn ml_kem_agrees_with_an_independent_implementation() {
     assert_eq!(pending.public_value().len(), 1184);
     let theirs = EncapsulationKey::new(&ML_KEM_768, pending.public_value()).expect("a key");
     let (ciphertext, secret) = theirs.encapsulate().expect("encapsulated");
-    let ours = pending
-        .compute_shared_secret(ciphertext.as_ref())
-        .expect("decapsulated");
+    let ours = pending.compute_shared_secret(ciphertext.as_ref()).expect("decapsulated");
     assert!(ours.constant_time_eq(secret.as_ref()));
 
     let theirs = DecapsulationKey::generate(&ML_KEM_768).expect("a key");
@@ -250,9 +218,7 @@ fn ml_kem_agrees_with_an_independent_implementation() {
         respond_to_key_exchange(method, public.as_ref(), &mut FixedEntropy(vec![9; 32]))
             .expect("encapsulated");
     assert_eq!(ciphertext.len(), 1088);
-    let secret = theirs
-        .decapsulate(Ciphertext::from(ciphertext.as_slice()))
-        .expect("decapsulated");
+    let secret = theirs.decapsulate(Ciphertext::from(ciphertext.as_slice())).expect("decapsulated");
     assert!(ours.constant_time_eq(secret.as_ref()));
 }
 
@@ -271,9 +237,7 @@ fn ml_kem_rejects_bad_keys_and_implicitly_rejects_bad_ciphertexts() {
         respond_to_key_exchange(method, pending.public_value(), &mut entropy)
             .expect("encapsulated");
     ciphertext[17] ^= 1;
-    let other = pending
-        .compute_shared_secret(&ciphertext)
-        .expect("implicit rejection");
+    let other = pending.compute_shared_secret(&ciphertext).expect("implicit rejection");
     assert!(!other.constant_time_eq(secret.as_bytes()));
     for length in [0, 1087, 1089] {
         assert!(pending.compute_shared_secret(&vec![0; length]).is_err());
@@ -340,28 +304,16 @@ fn chacha20_poly1305_matches_test_vector() {
 
 #[test]
 fn accepts_only_supported_ciphers_and_key_lengths() {
-    for algorithm in [
-        AeadAlgorithm::AesGcm128,
-        AeadAlgorithm::AesGcm256,
-        AeadAlgorithm::ChaCha20Poly1305,
-    ] {
-        assert_eq!(
-            AeadAlgorithm::from_transform(&algorithm.to_transform()),
-            Some(algorithm)
-        );
-        for length in [
-            0,
-            algorithm.key_length(),
-            algorithm.keying_material_length() + 1,
-        ] {
+    for algorithm in
+        [AeadAlgorithm::AesGcm128, AeadAlgorithm::AesGcm256, AeadAlgorithm::ChaCha20Poly1305]
+    {
+        assert_eq!(AeadAlgorithm::from_transform(&algorithm.to_transform()), Some(algorithm));
+        for length in [0, algorithm.key_length(), algorithm.keying_material_length() + 1] {
             assert!(AeadKey::new(algorithm, &vec![0; length]).is_err());
         }
     }
     let mut unknown_attribute = AeadAlgorithm::AesGcm256.to_transform();
-    unknown_attribute.attributes.push(Attribute::Short {
-        attribute_type: 99,
-        value: 1,
-    });
+    unknown_attribute.attributes.push(Attribute::Short { attribute_type: 99, value: 1 });
     assert_eq!(AeadAlgorithm::from_transform(&unknown_attribute), None);
     for (id, bits) in [
         (EncryptionId::AES_GCM_16, None),

@@ -19,9 +19,7 @@ fn key() -> KeyPair {
 fn params(name: &str) -> CertificateParams {
     let mut params = CertificateParams::new(Vec::new()).expect("parameters");
     params.distinguished_name = DistinguishedName::new();
-    params
-        .distinguished_name
-        .push(DnType::OrganizationName, "Example");
+    params.distinguished_name.push(DnType::OrganizationName, "Example");
     params.distinguished_name.push(DnType::CommonName, name);
     params
 }
@@ -56,23 +54,11 @@ fn enforces_name_constraints() {
     };
     let example = DnValue::PrintableString("EXAMPLE".try_into().expect("letters"));
     let cases = [
-        (
-            host("getvpn"),
-            name("m-1.member.getvpn"),
-            name("m-1.getvpn.example"),
-        ),
+        (host("getvpn"), name("m-1.member.getvpn"), name("m-1.getvpn.example")),
         (host("getvpn"), name("GETVPN"), name("m-1.notgetvpn")),
         (host(".getvpn"), name("m-1.getvpn"), name("getvpn")),
-        (
-            mailbox("getvpn"),
-            mail("m-1@getvpn"),
-            mail("m-1@host.getvpn"),
-        ),
-        (
-            mailbox("m-1@getvpn"),
-            mail("m-1@GetVPN"),
-            mail("m-2@getvpn"),
-        ),
+        (mailbox("getvpn"), mail("m-1@getvpn"), mail("m-1@host.getvpn")),
+        (mailbox("m-1@getvpn"), mail("m-1@GetVPN"), mail("m-2@getvpn")),
         (network, address("10.1.2.3"), address("10.2.1.3")),
     ];
     let is_allowed = |permitted: &[GeneralSubtree], excluded: &[GeneralSubtree], leaf: &SanType| {
@@ -90,14 +76,10 @@ fn enforces_name_constraints() {
         let leaf = params.signed_by(&key(), &second).expect("a certificate");
         let anchors = TrustAnchors::new([der(&root)]).expect("a CA certificate");
         let chain = [&leaf.der().to_vec(), &der(&second), &der(&first)];
-        let via_root = anchors
-            .verify_chain(&chain.map(Vec::as_slice), NOW)
-            .map(|_| ());
+        let via_root = anchors.verify_chain(&chain.map(Vec::as_slice), NOW).map(|_| ());
         // Name constraints also apply when the constrained CA is itself the trust anchor.
         let trusted = TrustAnchors::new([der(&first)]).expect("a CA certificate");
-        let via_anchor = trusted
-            .verify_chain(&chain.map(Vec::as_slice), NOW)
-            .map(|_| ());
+        let via_anchor = trusted.verify_chain(&chain.map(Vec::as_slice), NOW).map(|_| ());
         assert_eq!(via_root, via_anchor);
         match via_root {
             Ok(()) => true,
@@ -107,22 +89,10 @@ fn enforces_name_constraints() {
     };
     for (base, inside, outside) in &cases {
         let base = std::slice::from_ref(base);
-        assert!(
-            is_allowed(base, &[], inside),
-            "{base:?} must permit {inside:?}"
-        );
-        assert!(
-            !is_allowed(base, &[], outside),
-            "{base:?} must not permit {outside:?}"
-        );
-        assert!(
-            !is_allowed(&[], base, inside),
-            "{base:?} excludes {inside:?}"
-        );
-        assert!(
-            is_allowed(&[], base, outside),
-            "{base:?} must not exclude {outside:?}"
-        );
+        assert!(is_allowed(base, &[], inside), "{base:?} must permit {inside:?}");
+        assert!(!is_allowed(base, &[], outside), "{base:?} must not permit {outside:?}");
+        assert!(!is_allowed(&[], base, inside), "{base:?} excludes {inside:?}");
+        assert!(is_allowed(&[], base, outside), "{base:?} must not exclude {outside:?}");
     }
     // Constraints also apply to the subject DN, regardless of its ASN.1 string type.
     let leaf = name("m-1.getvpn");
@@ -169,14 +139,8 @@ fn rejects_revoked_leaf_and_intermediate() {
         anchors.verify_chain(&chain, NOW).map(|_| ())
     };
     assert_eq!(verify(&[]), Ok(()));
-    assert_eq!(
-        verify(&[build_crl(&root, 300), build_crl(&first, 7)]),
-        Ok(())
-    );
-    for (list, name) in [
-        (build_crl(&root, 7), "first"),
-        (build_crl(&first, 300), "m-1"),
-    ] {
+    assert_eq!(verify(&[build_crl(&root, 300), build_crl(&first, 7)]), Ok(()));
+    for (list, name) in [(build_crl(&root, 7), "first"), (build_crl(&first, 300), "m-1")] {
         let error = verify(&[list]).expect_err("revoked");
         assert!(
             matches!(&error, CertificateError::Revoked { subject, .. } if subject.starts_with(&format!("CN={name},"))),
@@ -188,10 +152,7 @@ fn rejects_revoked_leaf_and_intermediate() {
     for name in ["root", "first"] {
         let other = self_signed(ca_params(name, None));
         let error = verify(&[build_crl(&other, 1)]).expect_err("a forged list");
-        assert!(
-            matches!(error, CertificateError::RevocationList { .. }),
-            "{error}"
-        );
+        assert!(matches!(error, CertificateError::RevocationList { .. }), "{error}");
     }
     let mut truncated = build_crl(&root, 1);
     truncated.pop();

@@ -54,9 +54,7 @@ fn der(ca: &TestCa) -> Vec<u8> {
 }
 
 fn verify(anchor: &TestCa, chain: &[&[u8]], time: u64) -> Result<(), CertificateError> {
-    TrustAnchors::new([der(anchor)])?
-        .verify_chain(chain, time)
-        .map(|_| ())
+    TrustAnchors::new([der(anchor)])?.verify_chain(chain, time).map(|_| ())
 }
 
 #[test]
@@ -116,10 +114,7 @@ fn checks_validity_period_of_whole_chain() {
         &expired,
         CertificateError::Expired { subject, not_after: 1_893_456_000 } if subject == "CN=m-1"
     ));
-    assert_eq!(
-        expired.to_string(),
-        "certificate `CN=m-1` expired on 2030-01-01 at 00:00 UTC"
-    );
+    assert_eq!(expired.to_string(), "certificate `CN=m-1` expired on 2030-01-01 at 00:00 UTC");
     assert!(at(u64::MAX).is_err());
 }
 
@@ -127,10 +122,7 @@ fn checks_validity_period_of_whole_chain() {
 fn distinguishes_bad_signature_from_unknown_issuer() {
     let (trusted, untrusted) = (root(), root());
     let leaf = issue(&params("m-1"), &untrusted);
-    assert!(matches!(
-        verify(&trusted, &[&leaf], NOW),
-        Err(CertificateError::BadSignature { .. })
-    ));
+    assert!(matches!(verify(&trusted, &[&leaf], NOW), Err(CertificateError::BadSignature { .. })));
     let mut changed = issue(&params("m-1"), &trusted);
     let last = changed.len() - 1;
     changed[last] ^= 1;
@@ -138,11 +130,7 @@ fn distinguishes_bad_signature_from_unknown_issuer() {
         verify(&trusted, &[&changed], NOW),
         Err(CertificateError::BadSignature { .. } | CertificateError::Malformed { .. })
     ));
-    assert_eq!(
-        verify(&trusted, &[], NOW),
-        Err(CertificateError::Missing),
-        "no certificate at all"
-    );
+    assert_eq!(verify(&trusted, &[], NOW), Err(CertificateError::Missing), "no certificate at all");
 }
 
 #[test]
@@ -165,10 +153,7 @@ fn enforces_issuer_basic_constraints_and_key_usage() {
         verify(&root, &[&leaf, &der(&member)], NOW),
         Err(CertificateError::Purpose { subject, .. }) if subject == "CN=m-1"
     ));
-    assert!(matches!(
-        TrustAnchors::new([der(&member)]),
-        Err(CertificateError::Purpose { .. })
-    ));
+    assert!(matches!(TrustAnchors::new([der(&member)]), Err(CertificateError::Purpose { .. })));
 
     let mut wrong_usage = ca_params("first", BasicConstraints::Unconstrained);
     wrong_usage.key_usages = vec![KeyUsagePurpose::CrlSign];
@@ -199,10 +184,8 @@ fn rejects_unknown_critical_extension() {
     let root = root();
     // Test a private extension and an extended key usage of serverAuth.
     let server_auth = vec![0x30, 10, 6, 8, 0x2b, 6, 1, 5, 5, 7, 3, 1];
-    let unknown: [(&[u64], Vec<u8>); 2] = [
-        (&[1, 3, 6, 1, 4, 1, 1], vec![5, 0]),
-        (&[2, 5, 29, 37], server_auth),
-    ];
+    let unknown: [(&[u64], Vec<u8>); 2] =
+        [(&[1, 3, 6, 1, 4, 1, 1], vec![5, 0]), (&[2, 5, 29, 37], server_auth)];
     for (oid, content) in unknown {
         let mut extension = CustomExtension::from_oid_content(oid, content);
         for critical in [false, true] {
@@ -246,11 +229,7 @@ fn formats_subject_in_reverse_order_with_escaping() {
     let mail = CustomDnType(vec![1, 2, 840, 113_549, 1, 9, 1]);
     let unknown = CustomDnType(vec![1, 3, 6, 1, 4, 1, 1466, 0]);
     assert_eq!(
-        subject(&[
-            (CountryName, "CH"),
-            (unknown, " #\u{e4}\n"),
-            (mail, "m-1@getvpn.example")
-        ]),
+        subject(&[(CountryName, "CH"), (unknown, " #\u{e4}\n"), (mail, "m-1@getvpn.example")]),
         r"emailAddress=m-1@getvpn.example,1.3.6.1.4.1.1466.0=\20#ä\0A,C=CH"
     );
     // A truncated subject ends with an ellipsis, so a pattern anchored at the end cannot match it.
@@ -291,10 +270,7 @@ fn identities_are_matched_by_kind() {
         address("192.0.2.8"),
     ] {
         assert!(
-            matches!(
-                peer.verify_identity(&other),
-                Err(CertificateError::NameNotCovered { .. })
-            ),
+            matches!(peer.verify_identity(&other), Err(CertificateError::NameNotCovered { .. })),
             "{other}"
         );
     }
@@ -304,9 +280,7 @@ fn identities_are_matched_by_kind() {
 fn error_messages_contain_no_control_characters() {
     let (root, untrusted) = (root(), root());
     let leaf = issue(&params("m-1\nERROR forged"), &untrusted);
-    let message = verify(&root, &[&leaf], NOW)
-        .expect_err("an untrusted CA")
-        .to_string();
+    let message = verify(&root, &[&leaf], NOW).expect_err("an untrusted CA").to_string();
     assert!(!message.chars().any(char::is_control), "{message:?}");
 }
 

@@ -27,8 +27,7 @@ fn encrypt_block(key: &[u8], block: [u8; 16]) -> [u8; 16] {
 fn decrypt_block(key: &[u8], mut block: [u8; 16]) -> [u8; 16] {
     let key = UnboundCipherKey::new(&AES_256, key).expect("a key");
     let key = DecryptingKey::ecb(key).expect("a key");
-    key.decrypt(&mut block, DecryptionContext::None)
-        .expect("one block");
+    key.decrypt(&mut block, DecryptionContext::None).expect("one block");
     block
 }
 
@@ -42,10 +41,8 @@ fn wrap_with_initial_value(key: &[u8], initial: [u8; 8], padded: &[u8]) -> Vec<u
         return encrypt_block(key, block).to_vec();
     }
     let mut a = initial;
-    let mut r: Vec<[u8; 8]> = padded
-        .chunks_exact(8)
-        .map(|chunk| chunk.try_into().expect("8 bytes"))
-        .collect();
+    let mut r: Vec<[u8; 8]> =
+        padded.chunks_exact(8).map(|chunk| chunk.try_into().expect("8 bytes")).collect();
     let mut t: u64 = 0;
     for _ in 0..6 {
         for register in &mut r {
@@ -86,10 +83,7 @@ fn decode_hex(text: &str) -> Vec<u8> {
 fn reference_matches_rfc_5649_section_6_vectors() {
     let key = decode_hex("5840df6e29b02af1ab493b705bf16ea1ae8338f4dcc176a8");
     assert_eq!(
-        hex::encode(reference_wrap(
-            &key,
-            &decode_hex("c37b7e6492584340bed12207808941155068f738")
-        )),
+        hex::encode(reference_wrap(&key, &decode_hex("c37b7e6492584340bed12207808941155068f738"))),
         "138bdeaa9b8fa7fc61f97742e72248ee5ae6ae5360d1ae6a5f54f373fa543b6a"
     );
     assert_eq!(
@@ -138,14 +132,8 @@ fn rejects_wrong_initial_value_length_or_padding() {
     let mut nonzero_padding = zero_pad(&plain);
     nonzero_padding[23] = 1;
     let cases = [
-        (
-            "another constant",
-            wrap_with_initial_value(&key, other_constant, &zero_pad(&plain)),
-        ),
-        (
-            "RFC 3394's constant",
-            wrap_with_initial_value(&key, [0xa6; 8], &zero_pad(&plain)),
-        ),
+        ("another constant", wrap_with_initial_value(&key, other_constant, &zero_pad(&plain))),
+        ("RFC 3394's constant", wrap_with_initial_value(&key, [0xa6; 8], &zero_pad(&plain))),
         (
             "a length in the block before",
             wrap_with_initial_value(&key, initial_value(16), &zero_pad(&plain)),
@@ -154,10 +142,7 @@ fn rejects_wrong_initial_value_length_or_padding() {
             "a length beyond the blocks",
             wrap_with_initial_value(&key, initial_value(25), &zero_pad(&plain)),
         ),
-        (
-            "a length of zero",
-            wrap_with_initial_value(&key, initial_value(0), &zero_pad(&plain)),
-        ),
+        ("a length of zero", wrap_with_initial_value(&key, initial_value(0), &zero_pad(&plain))),
         (
             "a padding that is not zero",
             wrap_with_initial_value(&key, initial_value(20), &nonzero_padding),

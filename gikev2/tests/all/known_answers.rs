@@ -81,9 +81,7 @@ fn shared_secret() -> (PendingKeyExchange, PendingKeyExchange, Secret) {
     let method = KeyExchangeMethod::CURVE25519;
     let initiator = PendingKeyExchange::new(method, &mut constant_entropy(0x11)).expect("X25519");
     let responder = PendingKeyExchange::new(method, &mut constant_entropy(0x22)).expect("X25519");
-    let shared = initiator
-        .compute_shared_secret(responder.public_value())
-        .expect("valid value");
+    let shared = initiator.compute_shared_secret(responder.public_value()).expect("valid value");
     (initiator, responder, shared)
 }
 
@@ -147,10 +145,7 @@ fn psk_auth_matches_known_answer() {
     let keys = ike_sa_keys();
     let prf = Prf::HmacSha256;
     let mac = |name: &str, key: &Secret| {
-        prf.compute(
-            key.as_bytes(),
-            &[&Identification::from_fqdn(name).encode_body()],
-        )
+        prf.compute(key.as_bytes(), &[&Identification::from_fqdn(name).encode_body()])
     };
     let initiator = mac("gm1.example.org", &keys.initiator_auth);
     let responder = mac("gcks.example.org", &keys.responder_auth);
@@ -163,11 +158,7 @@ fn psk_auth_matches_known_answer() {
     let padded = prf.compute(b"correct horse battery staple", &[b"Key Pad for IKEv2"]);
     let auth = prf.compute(
         padded.as_bytes(),
-        &[
-            &decode_hex(INIT_REQUEST),
-            &sequential_bytes(0xc0, 32),
-            initiator.as_bytes(),
-        ],
+        &[&decode_hex(INIT_REQUEST), &sequential_bytes(0xc0, 32), initiator.as_bytes()],
     );
     assert!(auth.constant_time_eq(&decode_hex(
         "90e65311827c013735b470aefd63db07b6442968b4d6b1eb3560af03ed15f64d"
@@ -176,16 +167,9 @@ fn psk_auth_matches_known_answer() {
 
 #[test]
 fn nat_detection_hashes_spis_address_and_port() {
-    let hash = sha1(&[
-        &decode_hex("0102030405060708"),
-        &[0; 8],
-        &[192, 0, 2, 21],
-        &500_u16.to_be_bytes(),
-    ]);
-    assert_eq!(
-        hex::encode(hash),
-        "5341d416222960f3d8bc1a5da6589eddd861136f"
-    );
+    let hash =
+        sha1(&[&decode_hex("0102030405060708"), &[0; 8], &[192, 0, 2, 21], &500_u16.to_be_bytes()]);
+    assert_eq!(hex::encode(hash), "5341d416222960f3d8bc1a5da6589eddd861136f");
 }
 
 #[test]
@@ -194,10 +178,7 @@ fn ike_sa_init_messages_round_trip() {
         let datagram = decode_hex(text);
         let message = Message::parse(&datagram).expect("well-formed");
         assert!(message.protected.is_none());
-        assert_eq!(
-            write_unencrypted(&message.header, &message.unencrypted),
-            Ok(datagram)
-        );
+        assert_eq!(write_unencrypted(&message.header, &message.unencrypted), Ok(datagram));
     }
 }
 
@@ -220,10 +201,7 @@ fn gsa_auth_request_matches_known_answer() {
         Ok(chain.bytes.clone())
     );
     let iv = 1_u64.to_be_bytes();
-    assert_eq!(
-        encrypted::seal(&header, &keys.initiator_encryption, iv, &chain),
-        Ok(datagram)
-    );
+    assert_eq!(encrypted::seal(&header, &keys.initiator_encryption, iv, &chain), Ok(datagram));
 }
 
 /// Both policies, all attributes and both key bags must round-trip, and the sealed response must
@@ -241,10 +219,7 @@ fn gsa_auth_response_matches_known_answer() {
         ))),
     ];
     let parsed = policy_and_keys.parse().expect("well-formed");
-    assert_eq!(
-        PayloadChain::write(&parsed).map(|again| again.bytes),
-        Ok(policy_and_keys.bytes)
-    );
+    assert_eq!(PayloadChain::write(&parsed).map(|again| again.bytes), Ok(policy_and_keys.bytes));
     payloads.extend(parsed);
     let header = Header {
         initiator_spi: IkeSpi(decode_hex("0102030405060708").try_into().expect("8 bytes")),
@@ -255,13 +230,9 @@ fn gsa_auth_response_matches_known_answer() {
         message_id: 1,
     };
     let chain = PayloadChain::write(&payloads).expect("fits");
-    let datagram = encrypted::seal(
-        &header,
-        &ike_sa_keys().responder_encryption,
-        1_u64.to_be_bytes(),
-        &chain,
-    )
-    .expect("fits");
+    let datagram =
+        encrypted::seal(&header, &ike_sa_keys().responder_encryption, 1_u64.to_be_bytes(), &chain)
+            .expect("fits");
     assert_eq!(datagram.len(), 560);
     assert_eq!(
         hex::encode(sha256(&[&datagram])),
@@ -272,9 +243,7 @@ fn gsa_auth_response_matches_known_answer() {
 /// Returns the Ed25519 private key from RFC 8032 test 1.
 fn rfc_8032_key() -> PrivateKey {
     let mut der = decode_hex("302e020100300506032b657004220420");
-    der.extend(decode_hex(
-        "9d61b19deffd5a60ba844af492ec2cc44449c5697b326919703bac031cae7f60",
-    ));
+    der.extend(decode_hex("9d61b19deffd5a60ba844af492ec2cc44449c5697b326919703bac031cae7f60"));
     PrivateKey::from_pkcs8(&der).expect("Ed25519")
 }
 
@@ -294,30 +263,21 @@ fn gsa_rekey_matches_known_answer() {
             _ => {}
         }
     }
-    let keys = RekeySaKeys::new(
-        AeadAlgorithm::AesGcm256,
-        &Secret::new(sequential_bytes(0, 68)),
-    )
-    .expect("68 bytes");
+    let keys = RekeySaKeys::new(AeadAlgorithm::AesGcm256, &Secret::new(sequential_bytes(0, 68)))
+        .expect("68 bytes");
     let data_key = Secret::new(sequential_bytes(0xc0, 36));
     let message = RekeyMessage {
         spi: RekeySpi(*b"REKEYSA1REKEYSA2"),
         message_id: 5,
         gsa: gsa.as_ref(),
-        keys: KeyUpdate {
-            data: vec![(Spi(0xc0ff_ee02), &data_key)],
-            ..KeyUpdate::default()
-        },
+        keys: KeyUpdate { data: vec![(Spi(0xc0ff_ee02), &data_key)], ..KeyUpdate::default() },
         deletes: &deletes,
         notifies: &[],
     };
     let signer = rfc_8032_key();
     assert_eq!(signer.signature_length(), 64);
     let datagrams = sender::build(&message, &keys, &signer, Some(1280)).expect("buildable");
-    assert_eq!(
-        datagrams.iter().map(hex::encode).collect::<Vec<_>>(),
-        [REKEY_WIRE]
-    );
+    assert_eq!(datagrams.iter().map(hex::encode).collect::<Vec<_>>(), [REKEY_WIRE]);
 }
 
 #[test]
@@ -325,10 +285,7 @@ fn every_truncation_of_a_known_message_is_an_error() {
     for text in [INIT_REQUEST, AUTH_WIRE, REKEY_WIRE] {
         let datagram = decode_hex(text);
         for length in 0..datagram.len() {
-            assert!(
-                Message::parse(&datagram[..length]).is_err(),
-                "{length} bytes"
-            );
+            assert!(Message::parse(&datagram[..length]).is_err(), "{length} bytes");
         }
     }
     for text in [AUTH_INNER, GSA_AND_KD, REKEY_INNER] {
@@ -339,10 +296,7 @@ fn every_truncation_of_a_known_message_is_an_error() {
             } else {
                 PayloadType::GROUP_SECURITY_ASSOCIATION
             };
-            let truncated = PayloadChain {
-                first,
-                bytes: chain[..length].to_vec().into(),
-            };
+            let truncated = PayloadChain { first, bytes: chain[..length].to_vec().into() };
             assert!(truncated.parse().is_err(), "{length} bytes");
         }
     }

@@ -38,16 +38,8 @@ fn keys_of_each_type() -> [(PrivateKey, Vec<SignatureAlgorithm>); 4] {
         let key = KeyPair::generate_for(algorithm).expect("a key pair");
         signer(key.serialized_der())
     };
-    let ecdsa = vec![
-        Algorithm::EcdsaSha256,
-        Algorithm::EcdsaSha384,
-        Algorithm::EcdsaSha512,
-    ];
-    let pss = vec![
-        Algorithm::RsaPssSha256,
-        Algorithm::RsaPssSha384,
-        Algorithm::RsaPssSha512,
-    ];
+    let ecdsa = vec![Algorithm::EcdsaSha256, Algorithm::EcdsaSha384, Algorithm::EcdsaSha512];
+    let pss = vec![Algorithm::RsaPssSha256, Algorithm::RsaPssSha384, Algorithm::RsaPssSha512];
     [
         (signer(&rsa_pkcs8()), pss),
         (generated(&PKCS_ECDSA_P256_SHA256), ecdsa.clone()),
@@ -65,10 +57,7 @@ fn every_key_type_verifies_only_valid_signatures() {
         assert!(signature.len() <= signer.signature_length());
         assert_eq!(key.verify(identifier, MESSAGE, &signature), Ok(()));
         let invalid = Err(SignatureError::Invalid);
-        assert_eq!(
-            key.verify(identifier, b"ResponderSignedOctets", &signature),
-            invalid
-        );
+        assert_eq!(key.verify(identifier, b"ResponderSignedOctets", &signature), invalid);
         assert_eq!(key.verify(identifier, MESSAGE, &[]), invalid);
         for position in [0, signature.len() / 2, signature.len() - 1] {
             let mut changed = signature.clone();
@@ -84,10 +73,7 @@ fn rejects_algorithm_for_wrong_key_type() {
         let key = public_key(&signer);
         for algorithm in SignatureAlgorithm::ALL {
             let identifier = algorithm.algorithm_identifier();
-            assert_eq!(
-                key.supports_algorithm(identifier),
-                supported.contains(&algorithm)
-            );
+            assert_eq!(key.supports_algorithm(identifier), supported.contains(&algorithm));
             if !supported.contains(&algorithm) {
                 let result = key.verify(identifier, MESSAGE, &[0; 64]);
                 assert_eq!(result, Err(SignatureError::Algorithm));
@@ -103,21 +89,14 @@ fn rejects_unsupported_signature_algorithms() {
         ("PKCS#1 v1.5 with SHA-1", "300d06092a864886f70d0101050500"),
         ("PKCS#1 v1.5 with SHA-256", "300d06092a864886f70d01010b0500"),
         ("ECDSA with SHA-1", "300906072a8648ce3d0401"),
-        (
-            "RSASSA-PSS with default parameters, SHA-1",
-            "300d06092a864886f70d01010a3000",
-        ),
+        ("RSASSA-PSS with default parameters, SHA-1", "300d06092a864886f70d01010a3000"),
         ("Ed448", "300506032b6571"),
         ("Ed25519 with parameters", "300706032b65700500"),
         ("nothing", ""),
     ];
     for (name, identifier) in list {
         let identifier = hex::decode(identifier).expect("hexadecimal");
-        assert_eq!(
-            SignatureAlgorithm::from_algorithm_identifier(&identifier),
-            None,
-            "{name}"
-        );
+        assert_eq!(SignatureAlgorithm::from_algorithm_identifier(&identifier), None, "{name}");
         assert_eq!(
             rsa.verify(&identifier, MESSAGE, &[0; 256]),
             Err(SignatureError::Algorithm),
@@ -138,10 +117,7 @@ fn pss_identifiers_match_independent_encoder() {
         (SignatureAlgorithm::RsaPssSha384, sha384),
         (SignatureAlgorithm::RsaPssSha512, sha512),
     ] {
-        assert_eq!(
-            hex::encode(algorithm.algorithm_identifier()),
-            hex::encode(expected)
-        );
+        assert_eq!(hex::encode(algorithm.algorithm_identifier()), hex::encode(expected));
     }
 }
 
@@ -153,10 +129,7 @@ fn pss_signatures_interoperate_with_rsa_crate() {
     let their_public = rsa::PublicKey::from_public_key_der(ours.public_key_spki()).expect("a key");
     let signature = ours.sign(MESSAGE).expect("signed");
     assert_eq!(signature.len(), 256);
-    assert_eq!(
-        their_public.pss_verify::<Sha256>(MESSAGE, &signature),
-        Ok(())
-    );
+    assert_eq!(their_public.pss_verify::<Sha256>(MESSAGE, &signature), Ok(()));
 
     let key = public_key(&ours);
     let verify = |algorithm: SignatureAlgorithm, signature: &[u8]| {
@@ -168,20 +141,12 @@ fn pss_signatures_interoperate_with_rsa_crate() {
     assert_eq!(verify(SignatureAlgorithm::RsaPssSha256, &sha256), Ok(()));
     assert_eq!(verify(SignatureAlgorithm::RsaPssSha384, &sha384), Ok(()));
     assert_eq!(verify(SignatureAlgorithm::RsaPssSha512, &sha512), Ok(()));
-    assert_eq!(
-        verify(SignatureAlgorithm::RsaPssSha256, &sha384),
-        Err(SignatureError::Invalid)
-    );
+    assert_eq!(verify(SignatureAlgorithm::RsaPssSha256, &sha384), Err(SignatureError::Invalid));
 
     // Use a salt length that differs from the one in the algorithm identifier.
     let hash = <Sha256 as rsa::sha2::Digest>::digest(MESSAGE);
-    let salted = theirs
-        .sign(Pss::<Sha256>::new_with_salt(20), &hash)
-        .expect("signed");
-    assert_eq!(
-        verify(SignatureAlgorithm::RsaPssSha256, &salted),
-        Err(SignatureError::Invalid)
-    );
+    let salted = theirs.sign(Pss::<Sha256>::new_with_salt(20), &hash).expect("signed");
+    assert_eq!(verify(SignatureAlgorithm::RsaPssSha256, &salted), Err(SignatureError::Invalid));
 }
 
 /// Uses an RSA key whose SPKI parameters restrict it to RSASSA-PSS with SHA-256 (RFC 4055 §3.1).
@@ -191,22 +156,15 @@ fn enforces_pss_parameters_of_restricted_key() {
     let mut spki = SubjectPublicKeyInfoOwned::from_der(ours.public_key_spki()).expect("a key");
     spki.algorithm = get_default_pss_signature_algo_id::<Sha256>().expect("parameters");
     let bound = PublicKey::from_spki(&spki.to_der().expect("encodable")).expect("a bound key");
-    let [sha256, sha384] = [
-        SignatureAlgorithm::RsaPssSha256,
-        SignatureAlgorithm::RsaPssSha384,
-    ]
-    .map(SignatureAlgorithm::algorithm_identifier);
+    let [sha256, sha384] = [SignatureAlgorithm::RsaPssSha256, SignatureAlgorithm::RsaPssSha384]
+        .map(SignatureAlgorithm::algorithm_identifier);
     let signature = ours.sign(MESSAGE).expect("signed");
     assert_eq!(bound.verify(sha256, MESSAGE, &signature), Ok(()));
     assert!(bound.supports_algorithm(sha256) && !bound.supports_algorithm(sha384));
 
     spki.algorithm.parameters = None;
     let without = PublicKey::from_spki(&spki.to_der().expect("encodable"));
-    assert_eq!(
-        without,
-        Err(SignatureError::PublicKey),
-        "parameters must be present"
-    );
+    assert_eq!(without, Err(SignatureError::PublicKey), "parameters must be present");
 }
 
 /// Builds an RSA SubjectPublicKeyInfo whose modulus consists of `bits` one bits.
@@ -231,10 +189,7 @@ fn rsa_keys_have_at_least_2048_and_at_most_8192_bits() {
         );
     }
     for bits in [2048, 3072, 4096, 8192] {
-        assert!(
-            PublicKey::from_spki(&rsa_spki_with_bits(bits)).is_ok(),
-            "{bits} bits"
-        );
+        assert!(PublicKey::from_spki(&rsa_spki_with_bits(bits)).is_ok(), "{bits} bits");
     }
     for bits in [8200, 16_384] {
         let result = PublicKey::from_spki(&rsa_spki_with_bits(bits));
@@ -250,10 +205,7 @@ fn rejects_unsupported_and_malformed_keys() {
             assert!(PublicKey::from_spki(&spki[..length]).is_err());
         }
         let longer = [spki, &[0]].concat();
-        assert_eq!(
-            PublicKey::from_spki(&longer),
-            Err(SignatureError::PublicKey)
-        );
+        assert_eq!(PublicKey::from_spki(&longer), Err(SignatureError::PublicKey));
     }
     // P-521 and X25519.
     let p521 = [
@@ -261,19 +213,13 @@ fn rejects_unsupported_and_malformed_keys() {
         vec![4; 133],
     ]
     .concat();
-    let x25519 = [
-        hex::decode("302a300506032b656e032100").expect("hexadecimal"),
-        vec![9; 32],
-    ]
-    .concat();
+    let x25519 =
+        [hex::decode("302a300506032b656e032100").expect("hexadecimal"), vec![9; 32]].concat();
     for spki in [p521, x25519] {
         assert_eq!(PublicKey::from_spki(&spki), Err(SignatureError::PublicKey));
     }
     for der in [&b""[..], b"0", &[0x30, 0x00]] {
-        assert_eq!(
-            PrivateKey::from_pkcs8(der).err(),
-            Some(SignatureError::PrivateKey)
-        );
+        assert_eq!(PrivateKey::from_pkcs8(der).err(), Some(SignatureError::PrivateKey));
     }
 }
 
@@ -281,22 +227,10 @@ fn rejects_unsupported_and_malformed_keys() {
 fn every_algorithm_maps_to_its_hash_algorithm_id() {
     for algorithm in SignatureAlgorithm::ALL {
         let identifier = algorithm.algorithm_identifier();
-        assert!(
-            identifier.len() <= 255,
-            "the ASN.1 Length of an AUTH payload is one byte"
-        );
-        assert_eq!(
-            SignatureAlgorithm::from_algorithm_identifier(identifier),
-            Some(algorithm)
-        );
+        assert!(identifier.len() <= 255, "the ASN.1 Length of an AUTH payload is one byte");
+        assert_eq!(SignatureAlgorithm::from_algorithm_identifier(identifier), Some(algorithm));
         assert_ne!(algorithm.hash_algorithm_id(), HashAlgorithmId::SHA1);
     }
-    assert_eq!(
-        SignatureAlgorithm::Ed25519.hash_algorithm_id(),
-        HashAlgorithmId::IDENTITY
-    );
-    assert_eq!(
-        SignatureAlgorithm::RsaPssSha512.hash_algorithm_id(),
-        HashAlgorithmId::SHA2_512
-    );
+    assert_eq!(SignatureAlgorithm::Ed25519.hash_algorithm_id(), HashAlgorithmId::IDENTITY);
+    assert_eq!(SignatureAlgorithm::RsaPssSha512.hash_algorithm_id(), HashAlgorithmId::SHA2_512);
 }

@@ -104,10 +104,8 @@ pub(crate) fn member_config() -> initiator::Config {
 /// Returns the configuration of a key server that has the test member's pre-shared key.
 pub(crate) fn server_config() -> responder::Config {
     let mut config = responder::Config::new(server_identity());
-    config.pre_shared_keys = Some(Box::new(SinglePsk {
-        identity: member_identity(),
-        key: shared_key(),
-    }));
+    config.pre_shared_keys =
+        Some(Box::new(SinglePsk { identity: member_identity(), key: shared_key() }));
     config
 }
 
@@ -180,13 +178,7 @@ impl Pair {
         let now = Instant::now();
         let mut entropy = SeededEntropy::new(seed);
         let server = Responder::new(server, now, &mut entropy);
-        let member = Initiator::new(
-            member,
-            member_address(),
-            server_address(),
-            now,
-            &mut entropy,
-        );
+        let member = Initiator::new(member, member_address(), server_address(), now, &mut entropy);
         Self {
             now,
             unix_time: UNIX_TIME,
@@ -212,11 +204,8 @@ impl Pair {
             let flight = self.in_flight.keys().next().map(|(due, _)| *due);
             let server = self.server.poll_timeout().map(|(due, _)| due);
             let member = self.member.poll_timeout().map(|(due, _)| due);
-            let Some(next) = [flight, server, member]
-                .into_iter()
-                .flatten()
-                .min()
-                .filter(|next| *next <= end)
+            let Some(next) =
+                [flight, server, member].into_iter().flatten().min().filter(|next| *next <= end)
             else {
                 self.now = end;
                 return;
@@ -249,10 +238,7 @@ impl Pair {
     pub(crate) fn expect_registration(&mut self) -> Box<initiator::Registration> {
         match self.run_until_event() {
             initiator::Event::Registered(registration) => registration,
-            other => panic!(
-                "not registered: {other:?}, server saw {:?}",
-                self.server_events
-            ),
+            other => panic!("not registered: {other:?}, server saw {:?}", self.server_events),
         }
     }
 
@@ -336,27 +322,15 @@ impl Pair {
     }
 
     fn send(&mut self, to_server: bool, transmit: Transmit) {
-        let Transmit {
-            local,
-            remote,
-            payload,
-        } = transmit;
-        self.wire.push(CapturedPacket {
-            to_server,
-            local,
-            remote,
-            payload: payload.clone(),
-        });
+        let Transmit { local, remote, payload } = transmit;
+        self.wire.push(CapturedPacket { to_server, local, remote, payload: payload.clone() });
         if payload.len() > self.link.max_payload
             || self.entropy.random_below(100) < self.link.loss_percent
         {
             return;
         }
-        let copies = if self.entropy.random_below(100) < self.link.duplicate_percent {
-            2
-        } else {
-            1
-        };
+        let copies =
+            if self.entropy.random_below(100) < self.link.duplicate_percent { 2 } else { 1 };
         let (mut source, mut destination) = (local, remote);
         if let Some(nat) = self.link.nat {
             if to_server {
@@ -369,11 +343,7 @@ impl Pair {
                     .expect("a mapping");
             }
         }
-        let peer_ip = if to_server {
-            server_address().ip()
-        } else {
-            member_address().ip()
-        };
+        let peer_ip = if to_server { server_address().ip() } else { member_address().ip() };
         if destination.ip() != peer_ip {
             return;
         }
@@ -381,31 +351,19 @@ impl Pair {
             let jitter = self.link.jitter.as_micros() as u64;
             let delay = Duration::from_micros(5_000 + self.entropy.random_below(jitter + 1));
             self.serial += 1;
-            let packet = InFlightPacket {
-                to_server,
-                source,
-                destination,
-                payload: payload.clone(),
-            };
-            self.in_flight
-                .insert((self.now + delay, self.serial), packet);
+            let packet =
+                InFlightPacket { to_server, source, destination, payload: payload.clone() };
+            self.in_flight.insert((self.now + delay, self.serial), packet);
         }
     }
 
     fn deliver(&mut self, packet: InFlightPacket) {
-        let InFlightPacket {
-            to_server,
-            source,
-            destination,
-            payload,
-        } = packet;
+        let InFlightPacket { to_server, source, destination, payload } = packet;
         let (now, unix_time, entropy) = (self.now, self.unix_time, &mut self.entropy);
         if to_server {
-            self.server
-                .handle_datagram(now, unix_time, destination, source, &payload, entropy);
+            self.server.handle_datagram(now, unix_time, destination, source, &payload, entropy);
         } else {
-            self.member
-                .handle_datagram(now, unix_time, destination, source, &payload, entropy);
+            self.member.handle_datagram(now, unix_time, destination, source, &payload, entropy);
         }
     }
 }

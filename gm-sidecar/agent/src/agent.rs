@@ -53,23 +53,13 @@ pub struct NodeAgentArguments {
     #[arg(long, value_name = "DIRECTORY", default_value = "/opt/cni/bin")]
     pub network_plugins: PathBuf,
     /// Mount point of the node's /sys/fs/cgroup. If set, each member gets the CPU weight of its pod
-    #[arg(
-        long,
-        env = "GETVPN_CGROUPS",
-        value_name = "DIRECTORY",
-        requires = "agent_uid"
-    )]
+    #[arg(long, env = "GETVPN_CGROUPS", value_name = "DIRECTORY", requires = "agent_uid")]
     pub cgroups: Option<PathBuf>,
     /// `metadata.uid` of the agent's own pod
     #[arg(long, env = "GETVPN_AGENT_UID", value_name = "UID")]
     pub agent_uid: Option<String>,
     /// CPU request of the agent's own pod
-    #[arg(
-        long,
-        env = "GETVPN_AGENT_CPU",
-        value_name = "MILLICORES",
-        default_value_t = 200
-    )]
+    #[arg(long, env = "GETVPN_AGENT_CPU", value_name = "MILLICORES", default_value_t = 200)]
     pub agent_cpu: u32,
     /// Check whether the running node agent is ready for new pods, then exit
     #[arg(long)]
@@ -103,9 +93,7 @@ enum ResponsePayload {
 pub fn run(arguments: &NodeAgentArguments) -> Result<(), NodeError> {
     // Block the signals before any thread is spawned, so that all threads inherit the mask.
     let signals = SigSet::from_iter([Signal::SIGTERM, Signal::SIGINT]);
-    signals
-        .thread_block()
-        .map_err(NodeError::with_operation("block signals"))?;
+    signals.thread_block().map_err(NodeError::with_operation("block signals"))?;
     let agent = Agent::new(CniInstaller {
         config_directory: arguments.network_configurations.clone(),
         binary_directory: arguments.network_plugins.clone(),
@@ -117,9 +105,7 @@ pub fn run(arguments: &NodeAgentArguments) -> Result<(), NodeError> {
     }
     agent.start()?;
     agent.spawn_critical_thread("signals", move |agent| {
-        let signal = signals
-            .wait()
-            .map_err(NodeError::with_operation("wait for signals"))?;
+        let signal = signals.wait().map_err(NodeError::with_operation("wait for signals"))?;
         tracing::info!(%signal, "stopping the node agent");
         agent.drain();
         agent.shut_down(Ok(()));
@@ -174,8 +160,7 @@ impl Agent {
     /// Takes the node over. During a rolling update, the previous agent keeps running until this
     /// one is ready.
     fn take_over(self: &Arc<Self>) -> Result<(), NodeError> {
-        self.members
-            .set_limitations(self.wait_for_kernel_features());
+        self.members.set_limitations(self.wait_for_kernel_features());
         let report = |error| lock(&self.readiness).record_blocked_takeover(error);
         takeover::run(&self.members, report, || self.take_charge())?;
         if self.members.is_spawning_disabled() {
@@ -274,10 +259,7 @@ impl Agent {
         self.exit.get().cloned().transpose()?;
         let readiness = lock(&self.readiness);
         readiness.check_ready(self.installer.has_config_file(), Instant::now())?;
-        self.worker
-            .is_responding()
-            .then_some(())
-            .ok_or(NodeError::NoWorker)
+        self.worker.is_responding().then_some(()).ok_or(NodeError::NoWorker)
     }
 
     /// Installs the CNI plugin, and reinstalls it whenever the CNI configuration directory changes.
@@ -358,11 +340,7 @@ impl Agent {
                     Ok(())
                 });
             }
-            Request::AdoptConnections {
-                pod,
-                services,
-                hosts,
-            } => {
+            Request::AdoptConnections { pod, services, hosts } => {
                 let unmoved =
                     members::move_nat_entries(&pod, ConntrackTable::tcp, |node, addresses| {
                         open_connections::take_over_node_nat(node, addresses, &services, &hosts)
@@ -430,10 +408,7 @@ mod tests {
     fn successful_responses_keep_their_encoding() {
         let encode = |payload| exchange("", |stream| respond(stream, Ok(payload)));
         assert_eq!(encode(ResponsePayload::Empty), "{\"Ok\":null}\n");
-        assert_eq!(
-            encode(ResponsePayload::Connections(Vec::new())),
-            "{\"Ok\":[]}\n"
-        );
+        assert_eq!(encode(ResponsePayload::Connections(Vec::new())), "{\"Ok\":[]}\n");
     }
 
     #[test]
@@ -441,18 +416,13 @@ mod tests {
         let agent = agent();
         agent.members.disable_spawning();
         let send = |request: &str| {
-            exchange(&format!("{request}\n"), |stream| {
-                agent.serve_connection(stream)
-            })
+            exchange(&format!("{request}\n"), |stream| agent.serve_connection(stream))
         };
         assert_eq!(
             send(&format!(r#"{{"Add":{RELEASED_SANDBOX}}}"#)),
             "{\"Err\":\"the node agent is being replaced\"}\n"
         );
-        assert_eq!(
-            send(r#"{"Check":{"id":"a b"}}"#),
-            "{\"Err\":\"invalid sandbox ID `a b`\"}\n"
-        );
+        assert_eq!(send(r#"{"Check":{"id":"a b"}}"#), "{\"Err\":\"invalid sandbox ID `a b`\"}\n");
         assert!(send(r#""Unknown""#).starts_with(r#"{"Err":"invalid request: "#));
     }
 

@@ -36,34 +36,28 @@ where
     let (store, writer) = reflector::store();
     let config = watcher::Config::default().timeout(WATCH_TIMEOUT_SECONDS);
     let mut has_failed = false;
-    let changes = watcher(
-        Api::<Decoded<K>>::all(client.clone()),
-        config.labels(selector),
-    )
-    .default_backoff()
-    .try_filter_map(|event| std::future::ready(Ok(skip_invalid(event))))
-    .modify(|object| object.annotations_mut().clear())
-    .reflect(writer)
-    .filter_map(move |event| {
-        if let (Err(error), false) = (&event, has_failed) {
-            log_event!(&messages::NODE_API_FAILED, kind = %K::kind(&()), %error);
-        }
-        has_failed = event.is_err() || (has_failed && matches!(event, Ok(watcher::Event::Init)));
-        let is_change = !matches!(
-            event,
-            Err(_) | Ok(watcher::Event::Init | watcher::Event::InitApply(_))
-        );
-        std::future::ready(is_change.then_some(()))
-    });
+    let changes = watcher(Api::<Decoded<K>>::all(client.clone()), config.labels(selector))
+        .default_backoff()
+        .try_filter_map(|event| std::future::ready(Ok(skip_invalid(event))))
+        .modify(|object| object.annotations_mut().clear())
+        .reflect(writer)
+        .filter_map(move |event| {
+            if let (Err(error), false) = (&event, has_failed) {
+                log_event!(&messages::NODE_API_FAILED, kind = %K::kind(&()), %error);
+            }
+            has_failed =
+                event.is_err() || (has_failed && matches!(event, Ok(watcher::Event::Init)));
+            let is_change =
+                !matches!(event, Err(_) | Ok(watcher::Event::Init | watcher::Event::InitApply(_)));
+            std::future::ready(is_change.then_some(()))
+        });
     (store, changes)
 }
 
 fn skip_invalid<K>(event: watcher::Event<Decoded<K>>) -> Option<watcher::Event<K>> {
     use watcher::Event::{Apply, Delete, Init, InitApply, InitDone};
     let unwrap = |Decoded(object): Decoded<K>| {
-        object
-            .inspect_err(|error| log_event!(&messages::NODE_API_FAILED, %error))
-            .ok()
+        object.inspect_err(|error| log_event!(&messages::NODE_API_FAILED, %error)).ok()
     };
     match event {
         Apply(object) => unwrap(object).map(Apply),

@@ -107,15 +107,8 @@ impl CniResult {
 #[serde(untagged, rename_all_fields = "camelCase")]
 pub(crate) enum CniOutput {
     Result(CniResult),
-    Version {
-        cni_version: &'static str,
-        supported_versions: &'static [&'static str],
-    },
-    Error {
-        cni_version: String,
-        code: u32,
-        msg: String,
-    },
+    Version { cni_version: &'static str, supported_versions: &'static [&'static str] },
+    Error { cni_version: String, code: u32, msg: String },
 }
 
 /// The failure of a CNI operation.

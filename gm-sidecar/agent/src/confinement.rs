@@ -59,20 +59,15 @@ pub fn apply(state_dir: &Path) -> Result<PathBuf, NodeError> {
     agent_channel::attach().map_err(NodeError::with_operation("connect to the node agent"))?;
     env::set_current_dir(state_dir).map_err(NodeError::with_path(state_dir))?;
     umask(Mode::S_IRWXO);
-    mounts::unmount_volumes().map_err(NodeError::with_operation(
-        "unmount the agent's volumes for the member",
-    ))?;
+    mounts::unmount_volumes()
+        .map_err(NodeError::with_operation("unmount the agent's volumes for the member"))?;
     switch_user().map_err(NodeError::with_operation(
         "give the member its own user, for which the agent needs SETUID and SETGID",
     ))?;
     privileges::drop_unneeded_capabilities()?;
     prctl::set_no_new_privs().map_err(NodeError::with_operation("set no_new_privs"))?;
-    restrict_paths().map_err(NodeError::with_operation(
-        "apply the member's Landlock rules",
-    ))?;
-    seccomp::apply().map_err(NodeError::with_operation(
-        "apply the member's seccomp filter",
-    ))?;
+    restrict_paths().map_err(NodeError::with_operation("apply the member's Landlock rules"))?;
+    seccomp::apply().map_err(NodeError::with_operation("apply the member's seccomp filter"))?;
     Ok(PathBuf::from("."))
 }
 
@@ -92,9 +87,7 @@ fn restrict_paths() -> io::Result<()> {
     let readable = READABLE_PATHS.map(|path| (path, AccessFs::from_read(VERSION)));
     let own = AccessFs::from_all(VERSION) & !(AccessFs::Execute | AccessFs::MakeSym);
     let ruleset = Ruleset::default().handle_access(AccessFs::from_all(VERSION));
-    let mut ruleset = ruleset
-        .and_then(Ruleset::create)
-        .map_err(io::Error::other)?;
+    let mut ruleset = ruleset.and_then(Ruleset::create).map_err(io::Error::other)?;
     for (path, access) in readable.into_iter().chain([(".", own)]) {
         let directory = match fs::File::open(path) {
             Err(error) if error.kind() == io::ErrorKind::NotFound => continue,

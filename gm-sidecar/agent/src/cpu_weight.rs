@@ -27,16 +27,8 @@ struct Scale {
     max: u32,
 }
 
-const V1: Scale = Scale {
-    file: "cpu.shares",
-    per_cpu: 1024,
-    max: 262_144,
-};
-const V2: Scale = Scale {
-    file: "cpu.weight",
-    per_cpu: 39,
-    max: 10_000,
-};
+const V1: Scale = Scale { file: "cpu.shares", per_cpu: 1024, max: 262_144 };
+const V2: Scale = Scale { file: "cpu.weight", per_cpu: 39, max: 10_000 };
 
 impl Scale {
     fn weight(self, millicores: u32) -> u32 {
@@ -84,10 +76,7 @@ impl AgentCgroup {
         let pod = find_pod(all_pods.unwrap_or(&self.directory), uid, 2)?;
         let weight = read_weight(&pod.join(self.scale.file))?.max(self.scale.weight(0));
         let nice = (f64::from(self.own_weight) / f64::from(weight)).log(NICE_STEP);
-        Ok(CpuShare {
-            weight,
-            nice: nice.round().clamp(-20.0, 19.0) as i32,
-        })
+        Ok(CpuShare { weight, nice: nice.round().clamp(-20.0, 19.0) as i32 })
     }
 
     pub(crate) fn set_members(
@@ -123,10 +112,7 @@ fn find_pod(root: &Path, uid: &str, max_depth: usize) -> Result<PathBuf, NodeErr
             return Ok(found.clone());
         }
     }
-    Err(NodeError::CgroupNotFound {
-        uid: uid.to_owned(),
-        root: root.to_owned(),
-    })
+    Err(NodeError::CgroupNotFound { uid: uid.to_owned(), root: root.to_owned() })
 }
 
 /// Compares a cgroup's name in the forms of both cgroup drivers, `cgroupfs` and `systemd`.

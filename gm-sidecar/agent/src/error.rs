@@ -16,15 +16,9 @@ pub enum NodeError {
     #[error("{}: {source}", path.display())]
     File { path: PathBuf, source: io::Error },
     #[error("cannot {operation}: {source}")]
-    Io {
-        operation: &'static str,
-        source: io::Error,
-    },
+    Io { operation: &'static str, source: io::Error },
     #[error("{}: {source}", path.display())]
-    CniConfig {
-        path: PathBuf,
-        source: CniConfigError,
-    },
+    CniConfig { path: PathBuf, source: CniConfigError },
     #[error(
         "another program keeps removing getvpn's CNI configuration; with Cilium, set `cni.exclusive=false`"
     )]
@@ -80,20 +74,14 @@ pub enum NodeError {
 impl NodeError {
     /// Returns a `map_err` adapter that adds the path to an I/O error.
     pub(crate) fn with_path<E: Into<io::Error>>(path: &Path) -> impl FnOnce(E) -> Self {
-        move |source| Self::File {
-            path: path.to_owned(),
-            source: source.into(),
-        }
+        move |source| Self::File { path: path.to_owned(), source: source.into() }
     }
 
     /// Returns a `map_err` adapter that adds the failed operation to an I/O error.
     pub(crate) fn with_operation<E: Into<io::Error>>(
         operation: &'static str,
     ) -> impl FnOnce(E) -> Self {
-        move |source| Self::Io {
-            operation,
-            source: source.into(),
-        }
+        move |source| Self::Io { operation, source: source.into() }
     }
 }
 
@@ -122,9 +110,6 @@ pub enum CniConfigError {
 
 impl CniConfigError {
     pub(crate) fn with_path(self, path: &Path) -> NodeError {
-        NodeError::CniConfig {
-            path: path.to_owned(),
-            source: self,
-        }
+        NodeError::CniConfig { path: path.to_owned(), source: self }
     }
 }

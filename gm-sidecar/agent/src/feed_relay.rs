@@ -69,16 +69,10 @@ fn update_relay_and_send_outputs(
     for output in streams.relay.take_outputs() {
         match output {
             RelayOutput::Operator(request) => {
-                streams
-                    .operator
-                    .take_if(|sender| sender.try_send(encode(&request)).is_err());
+                streams.operator.take_if(|sender| sender.try_send(encode(&request)).is_err());
             }
             RelayOutput::Member(id, line) => {
-                if streams
-                    .members
-                    .get(&id)
-                    .is_some_and(|sender| sender.try_send(line).is_err())
-                {
+                if streams.members.get(&id).is_some_and(|sender| sender.try_send(line).is_err()) {
                     streams.members.remove(&id);
                 }
             }
@@ -151,10 +145,7 @@ async fn serve_member(
 ) -> io::Result<()> {
     let sandboxes = find_own_sandboxes(&stream)?;
     let (mut stream, mut name) = (BufReader::new(stream), String::new());
-    (&mut stream)
-        .take(MAX_REQUEST_BYTES)
-        .read_line(&mut name)
-        .await?;
+    (&mut stream).take(MAX_REQUEST_BYTES).read_line(&mut name).await?;
     let name = name.strip_suffix('\n').ok_or(io::ErrorKind::InvalidData)?;
     let group = {
         let mut groups = lock(groups);
@@ -170,26 +161,18 @@ async fn serve_member(
         streams.members.insert(id, sender);
         streams.relay.subscribe(id);
     });
-    let result = json_lines::run_stream(
-        stream,
-        outgoing,
-        MAX_REQUEST_BYTES,
-        IDLE_TIMEOUT,
-        |request| {
+    let result =
+        json_lines::run_stream(stream, outgoing, MAX_REQUEST_BYTES, IDLE_TIMEOUT, |request| {
             let is_own = |sandbox| is_for_sandbox(&request, sandbox);
-            if sandboxes
-                .as_ref()
-                .is_some_and(|own| !own.iter().any(is_own))
-            {
+            if sandboxes.as_ref().is_some_and(|own| !own.iter().any(is_own)) {
                 return Err(io::Error::other(NodeError::NotOwn("pod")));
             }
             update_relay_and_send_outputs(&group.streams, |streams| {
                 streams.relay.handle_request(id, request)
             });
             Ok(())
-        },
-    )
-    .await;
+        })
+        .await;
     update_relay_and_send_outputs(&group.streams, |streams| {
         streams.members.remove(&id);
         streams.relay.unsubscribe(id);
@@ -237,10 +220,7 @@ impl GroupRelay {
                 });
             }
         });
-        Self {
-            streams,
-            _tasks: tasks,
-        }
+        Self { streams, _tasks: tasks }
     }
 }
 
@@ -282,10 +262,7 @@ async fn relay_subscription(
     group: &str,
     streams: &Mutex<RelayState>,
 ) -> io::Result<()> {
-    let stream = operator
-        .subscribe(group, true)
-        .await
-        .map_err(io::Error::other)?;
+    let stream = operator.subscribe(group, true).await.map_err(io::Error::other)?;
     let (sender, outgoing) = json_lines::channel();
     update_relay_and_send_outputs(streams, |streams| {
         streams.operator = Some(sender);
@@ -299,9 +276,7 @@ async fn relay_subscription(
         |message: Option<Response>| {
             update_relay_and_send_outputs(streams, |streams| {
                 let is_heartbeat = message.is_none();
-                streams
-                    .relay
-                    .handle_message(message, clock::now(), save_in(&mut streams.journal));
+                streams.relay.handle_message(message, clock::now(), save_in(&mut streams.journal));
                 if !is_heartbeat {
                     streams.exemption.update(streams.relay.state());
                 }

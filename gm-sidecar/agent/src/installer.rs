@@ -42,13 +42,7 @@ impl CniInstaller {
         let copy = self.config_directory.join(CONFIG_FILE);
         let is_placeholder = fs::read(&copy).map(|content| content == PLACEHOLDER);
         match (&result, is_placeholder) {
-            (
-                Err(NodeError::CniConfig {
-                    source: CniConfigError::NotFound,
-                    ..
-                }),
-                Ok(false),
-            ) => {
+            (Err(NodeError::CniConfig { source: CniConfigError::NotFound, .. }), Ok(false)) => {
                 write_atomically(&copy, PLACEHOLDER, 0o600)?;
             }
             // An original that is only half written must not let pods start without getvpn.
@@ -94,16 +88,13 @@ impl CniInstaller {
         // Other software, such as a service mesh, may have added plugins to our CNI configuration.
         // Rewriting the file would remove them, so do that only if it is missing, invalid or
         // outdated.
-        let installed = fs::read(&copy)
-            .ok()
-            .and_then(|json| parse_cni_config(&json).ok());
+        let installed = fs::read(&copy).ok().and_then(|json| parse_cni_config(&json).ok());
         if installed
             .is_some_and(|(_, plugins)| plugins.contains(&entry) || plugins.contains(&legacy_entry))
         {
             return self.install_binary();
         }
-        self.validate_plugin_chain(&plugins)
-            .map_err(|error| error.with_path(&primary))?;
+        self.validate_plugin_chain(&plugins).map_err(|error| error.with_path(&primary))?;
         self.install_binary()?;
         plugins.push(entry);
         list["plugins"] = plugins.into();
@@ -119,25 +110,17 @@ impl CniInstaller {
         list: &mut Value,
         plugins: &mut Vec<Value>,
     ) -> Result<(), NodeError> {
-        let (Some(name), false) = (
-            list["name"].as_str(),
-            list[LOAD_ONLY_INLINED_PLUGINS_KEY] == true,
-        ) else {
+        let (Some(name), false) =
+            (list["name"].as_str(), list[LOAD_ONLY_INLINED_PLUGINS_KEY] == true)
+        else {
             return Ok(());
         };
         let mut paths = list_directory(&self.config_directory.join(name));
-        paths.retain(|path| {
-            path.extension()
-                .is_some_and(|extension| extension == "conf")
-        });
+        paths.retain(|path| path.extension().is_some_and(|extension| extension == "conf"));
         paths.sort();
         for path in paths {
             let json = fs::read(&path).map_err(NodeError::with_path(&path))?;
-            plugins.extend(
-                parse_cni_config(&json)
-                    .map_err(|error| error.with_path(&path))?
-                    .1,
-            );
+            plugins.extend(parse_cni_config(&json).map_err(|error| error.with_path(&path))?.1);
             list[LOAD_ONLY_INLINED_PLUGINS_KEY] = true.into();
         }
         Ok(())
@@ -214,9 +197,7 @@ fn is_in_memory(directory: &Path, mountinfo: &str) -> bool {
         Some((mount.split(' ').nth(4)?, file_system))
     });
     let above = mounts.filter(|(point, _)| directory.starts_with(point));
-    let (_, file_system) = above
-        .max_by_key(|(point, _)| point.len())
-        .unwrap_or_default();
+    let (_, file_system) = above.max_by_key(|(point, _)| point.len()).unwrap_or_default();
     let mut fields = file_system.split([' ', ',']);
     matches!(fields.next(), Some("tmpfs" | "ramfs"))
         || (fields.filter_map(|option| option.strip_prefix("upperdir=")))
@@ -274,10 +255,7 @@ mod tests {
             for name in ["bridge", "portmap", "ptp"] {
                 fs::write(installer.binary_directory.join(name), "").expect("written");
             }
-            Self {
-                _root: root,
-                installer,
-            }
+            Self { _root: root, installer }
         }
 
         fn write(&self, name: &str, content: &Value) {
@@ -294,9 +272,7 @@ mod tests {
         fn types(&self) -> String {
             let copy = self.read(CONFIG_FILE);
             let plugins = copy["plugins"].as_array().expect("a list").iter();
-            let types: Vec<&str> = plugins
-                .filter_map(|plugin| plugin["type"].as_str())
-                .collect();
+            let types: Vec<&str> = plugins.filter_map(|plugin| plugin["type"].as_str()).collect();
             types.join(" ")
         }
     }
@@ -313,10 +289,7 @@ mod tests {
         assert_eq!(node.types(), "bridge portmap getvpn");
         let mut copy = node.read(CONFIG_FILE);
         assert_eq!(copy["name"], "pods");
-        assert_eq!(
-            copy["plugins"][2]["capabilities"][POD_ANNOTATIONS_CAPABILITY],
-            true
-        );
+        assert_eq!(copy["plugins"][2]["capabilities"][POD_ANNOTATIONS_CAPABILITY], true);
         let binary = fs::metadata(node.installer.binary_directory.join("getvpn")).expect("exists");
         assert_eq!(binary.permissions().mode() & 0o777, 0o755);
 
@@ -342,30 +315,18 @@ mod tests {
     #[test]
     fn an_unsupported_configuration_is_reported_and_the_copy_is_kept() {
         let node = Node::new();
-        let error = node
-            .installer
-            .install()
-            .expect_err("no plugin yet")
-            .to_string();
+        let error = node.installer.install().expect_err("no plugin yet").to_string();
         assert!(error.contains("primary CNI configuration"), "{error}");
         node.write("10-pods.conf", &json!({ "type": "bridge" }));
         node.installer.install().expect("installed");
         for (name, content, cause) in [
             ("05-empty.conflist", json!([]), "`type` or `plugins`"),
-            (
-                "04-elsewhere.conf",
-                json!({ "type": "cilium" }),
-                "nodeAgent.networkPlugins",
-            ),
+            ("04-elsewhere.conf", json!({ "type": "cilium" }), "nodeAgent.networkPlugins"),
             ("00-multus.conf", json!({ "type": "multus-shim" }), "Multus"),
             ("00-a.conf", json!({ "type": "ptp" }), "sorts later"),
         ] {
             node.write(name, &content);
-            let error = node
-                .installer
-                .install()
-                .expect_err("unsupported")
-                .to_string();
+            let error = node.installer.install().expect_err("unsupported").to_string();
             assert!(error.contains(name) && error.contains(cause), "{error}");
             assert_eq!(node.types(), "bridge getvpn");
         }
@@ -396,23 +357,13 @@ mod tests {
         let root = "1 0 0:1 / / ro - overlay overlay rw,lowerdir=/a,upperdir=/run/containerd/1\n";
         for (file_system, expected) in [
             ("tmpfs tmpfs rw,mode=755", true),
-            (
-                "overlay overlayfs rw,lowerdir=/etc,upperdir=/tmp/etc_overlay/etc",
-                true,
-            ),
-            (
-                "overlay overlay rw,lowerdir=/a,upperdir=/var/lib/docker/1/diff",
-                false,
-            ),
+            ("overlay overlayfs rw,lowerdir=/etc,upperdir=/tmp/etc_overlay/etc", true),
+            ("overlay overlay rw,lowerdir=/a,upperdir=/var/lib/docker/1/diff", false),
             ("ext4 /dev/vda rw", false),
         ] {
             let mounts =
                 format!("{root}2 1 0:2 /cni/net.d /host/net.d rw shared:1 - {file_system}");
-            assert_eq!(
-                is_in_memory(Path::new("/host/net.d"), &mounts),
-                expected,
-                "{file_system}"
-            );
+            assert_eq!(is_in_memory(Path::new("/host/net.d"), &mounts), expected, "{file_system}");
         }
     }
 
@@ -432,10 +383,7 @@ mod tests {
     fn plugins_in_the_network_directory_run_before_getvpn() {
         let node = Node::new();
         fs::create_dir(node.installer.config_directory.join("pods")).expect("created");
-        node.write(
-            "10-pods.conflist",
-            &json!({ "cniVersion": "1.1.0", "name": "pods" }),
-        );
+        node.write("10-pods.conflist", &json!({ "cniVersion": "1.1.0", "name": "pods" }));
         node.write("pods/20.conf", &json!({ "type": "portmap" }));
         node.write("pods/10.conf", &json!({ "type": "bridge" }));
         node.installer.install().expect("installed");

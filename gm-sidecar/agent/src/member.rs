@@ -111,11 +111,7 @@ impl Supervisor {
                 }
             })
             .map_err(NodeError::with_operation("spawn a thread"))?;
-        Ok(Self {
-            member,
-            cpu_share,
-            thread,
-        })
+        Ok(Self { member, cpu_share, thread })
     }
 
     /// Stops the member process. The firewall rules stay until the pod's network namespace is
@@ -200,9 +196,7 @@ impl Member {
                 return Err(Arc::clone(error).into());
             }
             if state.lifecycle.is_restart_disabled() || Instant::now() > deadline {
-                return Err(NodeError::NoKeys {
-                    reason: member.problem,
-                });
+                return Err(NodeError::NoKeys { reason: member.problem });
             }
             drop(state);
             thread::sleep(POLL_INTERVAL);
@@ -229,9 +223,7 @@ impl Member {
         let state = lock(&self.state);
         let setup_error = state.setup_error.as_ref().map(ToString::to_string);
         member.has_crashed = state.has_crashed || setup_error.is_some();
-        member.problem = setup_error
-            .or_else(|| state.last_problem.clone())
-            .unwrap_or(reason);
+        member.problem = setup_error.or_else(|| state.last_problem.clone()).unwrap_or(reason);
         member
     }
 
@@ -308,10 +300,7 @@ impl Member {
         let pod = &self.sandbox.pod;
         let (mut log, mut line, mut missed) = (BufReader::new(log), Vec::new(), 0);
         loop {
-            match (&mut log)
-                .take(MAX_LOG_LINE_BYTES)
-                .read_until(b'\n', &mut line)
-            {
+            match (&mut log).take(MAX_LOG_LINE_BYTES).read_until(b'\n', &mut line) {
                 Ok(0) => return,
                 Ok(_) => {
                     // A member whose event loop hangs may still log from other tasks.
@@ -371,16 +360,9 @@ fn build_member_command(sandbox: &Sandbox, limitations: &[NodeLimitation]) -> Co
         .env(pod::STATE, member_directory(&sandbox.id))
         .env(pod::INTERFACES, sandbox.member.interfaces.join(","))
         .env(pod::FAILURE_MODE, sandbox.member.failure_mode.as_str())
-        .envs(
-            sandbox
-                .was_running
-                .then_some((POD_WAS_RUNNING_ENV_VAR, "true")),
-        )
+        .envs(sandbox.was_running.then_some((POD_WAS_RUNNING_ENV_VAR, "true")))
         .envs((sandbox.joins_inbound_only).then_some((POD_JOINS_INBOUND_ONLY_ENV_VAR, "true")))
-        .env(
-            NODE_LIMITATIONS_ENV_VAR,
-            serde_json::json!(limitations).to_string(),
-        )
+        .env(NODE_LIMITATIONS_ENV_VAR, serde_json::json!(limitations).to_string())
         .env("GETVPN_LOG", &sandbox.member.log)
         .env("GETVPN_LOG_FORMAT", "json");
     command
@@ -425,12 +407,7 @@ mod tests {
             thread::sleep(POLL_INTERVAL);
         }
         let problem = lock(&member.state).last_problem.clone();
-        Supervisor {
-            member,
-            cpu_share: CpuShare::default(),
-            thread,
-        }
-        .stop();
+        Supervisor { member, cpu_share: CpuShare::default(), thread }.stop();
         assert_eq!(problem.as_deref(), Some("restarted"));
     }
 }

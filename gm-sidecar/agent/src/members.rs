@@ -71,11 +71,8 @@ impl Members {
         }
         let share =
             (inner.cgroup.as_ref()).and_then(|it| ok_or_warn(it.read_share(&sandbox.pod.uid)));
-        let supervisor = Supervisor::start(
-            sandbox,
-            share.unwrap_or_default(),
-            inner.limitations.clone(),
-        )?;
+        let supervisor =
+            Supervisor::start(sandbox, share.unwrap_or_default(), inner.limitations.clone())?;
         let member = Arc::clone(&supervisor.member);
         inner.supervisors.insert(id, supervisor);
         inner.write_cpu_weight();
@@ -202,9 +199,7 @@ pub(crate) fn move_nat_entries<T: Send>(
 ) -> Result<T, NodeError> {
     let sandbox = state::sandboxes()
         .find(|sandbox| sandbox.pod.uid == uid && sandbox.netns.exists())
-        .ok_or_else(|| NodeError::MemberNotFound {
-            uid: uid.to_owned(),
-        })?;
+        .ok_or_else(|| NodeError::MemberNotFound { uid: uid.to_owned() })?;
     netns::run_with_node_table(&sandbox, open_table, take_over)
 }
 

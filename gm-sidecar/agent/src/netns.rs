@@ -75,17 +75,9 @@ pub(crate) fn list_namespaces() -> Vec<Netns> {
         let addresses = run_in_namespace(&path, local_addresses)
             .inspect_err(|error| tracing::debug!(%error, "skipping a network namespace"))
             .ok()?;
-        Some(Netns {
-            addresses,
-            owner: state::load_netns_owner(&id),
-            id,
-            path,
-        })
+        Some(Netns { addresses, owner: state::load_netns_owner(&id), id, path })
     };
-    state::list_directory(Path::new(NETNS_DIRECTORY))
-        .into_iter()
-        .filter_map(inspect)
-        .collect()
+    state::list_directory(Path::new(NETNS_DIRECTORY)).into_iter().filter_map(inspect).collect()
 }
 
 fn local_addresses() -> Result<Vec<IpAddr>, NodeError> {
@@ -146,10 +138,7 @@ mod tests {
         let find = |addresses: &[IpAddr]| find_for_pod(&all, "web", addresses);
         assert_eq!(find(&[address(3)]).expect("found").id, "recorded");
         assert_eq!(find(&[address(4)]).expect("found").id, "older");
-        assert!(matches!(
-            find(&[address(5)]),
-            Err(NodeError::NetnsAmbiguous)
-        ));
+        assert!(matches!(find(&[address(5)]), Err(NodeError::NetnsAmbiguous)));
         for addresses in [&[address(6)][..], &[address(4), address(7)], &[]] {
             assert!(matches!(find(addresses), Err(NodeError::NetnsNotFound(_))));
         }

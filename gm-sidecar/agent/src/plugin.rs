@@ -50,17 +50,14 @@ impl CniEnvironment {
 
     /// Returns the sandbox ID if the sandbox has a member.
     fn member_sandbox_id(&self) -> Option<String> {
-        self.sandbox_id()
-            .filter(|id| state::member_directory(id).exists())
+        self.sandbox_id().filter(|id| state::member_directory(id).exists())
     }
 }
 
 /// Returns whether this process was invoked as the CNI plugin.
 pub fn is_invoked_as_cni_plugin() -> bool {
     let binary = std::env::args_os().next();
-    let name = binary
-        .as_deref()
-        .and_then(|path| Path::new(path).file_name());
+    let name = binary.as_deref().and_then(|path| Path::new(path).file_name());
     name.is_some_and(|name| name == PLUGIN_NAME) && std::env::var_os("CNI_COMMAND").is_some()
 }
 
@@ -88,10 +85,7 @@ pub fn main() -> ExitCode {
 /// Executes the CNI command and returns the message for stdout, if any.
 fn run(environment: &CniEnvironment, stdin: impl io::Read) -> Option<CniOutput> {
     let config = CniConfig::read(stdin);
-    let version = config
-        .as_ref()
-        .ok()
-        .and_then(|config| config.cni_version.clone());
+    let version = config.as_ref().ok().and_then(|config| config.cni_version.clone());
     dispatch_command(environment, config).unwrap_or_else(|error| {
         Some(CniOutput::Error {
             cni_version: version.unwrap_or_else(|| LATEST_CNI_VERSION.to_owned()),
@@ -135,10 +129,8 @@ fn handle_add(environment: &CniEnvironment, mut config: CniConfig) -> Result<Cni
     let result = config.prev_result.take().ok_or(CniError::NotChained)?;
     // Record which pod owns this network namespace, even for a non-member. The agent needs this if
     // the pod joins a group later, because a lookup by IP address can be ambiguous.
-    if let (Some(id), Ok(uid)) = (
-        environment.sandbox_id(),
-        environment.cni_argument("K8S_POD_UID"),
-    ) && let Err(error) = state::save_netns_owner(&id, &uid)
+    if let (Some(id), Ok(uid)) = (environment.sandbox_id(), environment.cni_argument("K8S_POD_UID"))
+        && let Err(error) = state::save_netns_owner(&id, &uid)
     {
         runtime::print_error!("getvpn: cannot record the owner of the sandbox: {error}");
     }
@@ -212,10 +204,8 @@ mod tests {
 
     /// Runs a command without `CNI_NETNS`, so that no file or socket on this machine is used.
     fn invoke(command: &str, stdin: impl ToString) -> Value {
-        let environment = CniEnvironment {
-            command: command.to_owned(),
-            ..CniEnvironment::default()
-        };
+        let environment =
+            CniEnvironment { command: command.to_owned(), ..CniEnvironment::default() };
         json!(run(&environment, stdin.to_string().as_bytes()))
     }
 
@@ -263,10 +253,7 @@ mod tests {
             assert_eq!(output["cniVersion"], "1.1.0");
             assert!(output["msg"].to_string().contains(cause), "{output}");
         }
-        assert_eq!(
-            invoke("ADD", json!({"cniVersion": "0.4.0"}))["cniVersion"],
-            "0.4.0"
-        );
+        assert_eq!(invoke("ADD", json!({"cniVersion": "0.4.0"}))["cniVersion"], "0.4.0");
         let unreachable = RequestError::Unreachable(io::ErrorKind::NotFound.into());
         assert_eq!(CniError::from(unreachable).cni_error_code(), 11);
     }
@@ -281,10 +268,7 @@ mod tests {
         let result = json!({"ips": [{"address": "10.1.0.3/24"}, {"address": "fd00::3/64"}]});
         let result = serde_json::from_value(result).expect("a result");
         let sandbox = build_sandbox(&environment, MEMBER, &result).expect("a sandbox");
-        assert_eq!(
-            serde_json::to_string(&sandbox).expect("JSON"),
-            CURRENT_SANDBOX
-        );
+        assert_eq!(serde_json::to_string(&sandbox).expect("JSON"), CURRENT_SANDBOX);
     }
 
     #[test]

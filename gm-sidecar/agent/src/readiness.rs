@@ -32,9 +32,7 @@ pub fn probe_agent() -> Result<(), NodeError> {
         stream.set_read_timeout(Some(PROBE_TIMEOUT))?;
         read_message(stream)
     };
-    Ok(query()
-        .map_err(NodeError::with_operation("reach the node agent"))?
-        .into_result()?)
+    Ok(query().map_err(NodeError::with_operation("reach the node agent"))?.into_result()?)
 }
 
 /// The node agent's readiness, which depends on the CNI plugin being installed.
@@ -48,10 +46,7 @@ pub(crate) struct Readiness {
 
 impl Readiness {
     pub(crate) fn new() -> Self {
-        Self {
-            installed: Err(Arc::new(NodeError::TakingOver)),
-            removals: [None; 2],
-        }
+        Self { installed: Err(Arc::new(NodeError::TakingOver)), removals: [None; 2] }
     }
 
     /// Returns an error unless the node agent is ready. `is_configured` is true if getvpn's CNI
@@ -116,8 +111,6 @@ mod tests {
         readiness.check_ready(true, now).expect("removed only once");
         readiness.record_missing_config(now);
         readiness.check_ready(true, now).expect_err("removed twice");
-        readiness
-            .check_ready(true, now + CONFIG_REMOVAL_WINDOW)
-            .expect("recovered");
+        readiness.check_ready(true, now + CONFIG_REMOVAL_WINDOW).expect("recovered");
     }
 }

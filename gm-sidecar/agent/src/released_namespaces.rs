@@ -81,14 +81,8 @@ pub(crate) fn release_pods(members: &Members, namespaces: &BTreeSet<String>) -> 
         }
     };
     std::thread::scope(|scope| {
-        let threads = Vec::from_iter(
-            pods.into_iter()
-                .map(|pod| scope.spawn(move || release(pod))),
-        );
-        threads
-            .into_iter()
-            .filter_map(|it| it.join().ok()?)
-            .collect()
+        let threads = Vec::from_iter(pods.into_iter().map(|pod| scope.spawn(move || release(pod))));
+        threads.into_iter().filter_map(|it| it.join().ok()?).collect()
     })
 }
 
@@ -122,8 +116,5 @@ async fn confirm(client: &Client, pod: &PodName, release: &str) -> kube::Result<
         ..Event::default()
     };
     let events = Api::<Event>::namespaced(client.clone(), &pod.namespace);
-    events
-        .create(&PostParams::default(), &event)
-        .await
-        .map(drop)
+    events.create(&PostParams::default(), &event).await.map(drop)
 }

@@ -15,23 +15,16 @@ use crate::{netns, state};
 /// Rewrites the control socket path in `arguments` from its sidecar location to its node-mode
 /// location.
 pub fn run(uid: &str, arguments: &[String]) -> Result<(), NodeError> {
-    let sandbox = newest_sandbox(uid).ok_or_else(|| NodeError::MemberNotFound {
-        uid: uid.to_owned(),
-    })?;
+    let sandbox =
+        newest_sandbox(uid).ok_or_else(|| NodeError::MemberNotFound { uid: uid.to_owned() })?;
     netns::enter(&sandbox.netns)?;
     let sidecar_socket = format!("{STATE_DIRECTORY}/{CONTROL_SOCKET_FILE}");
     let member_socket = state::control_socket(&sandbox.id).display().to_string();
-    let arguments = arguments.iter().map(|argument| {
-        if *argument == sidecar_socket {
-            &member_socket
-        } else {
-            argument
-        }
-    });
+    let arguments = arguments
+        .iter()
+        .map(|argument| if *argument == sidecar_socket { &member_socket } else { argument });
     let error = Command::new("/proc/self/exe").args(arguments).exec();
-    Err(NodeError::with_operation("run gm-sidecar in the pod")(
-        error,
-    ))
+    Err(NodeError::with_operation("run gm-sidecar in the pod")(error))
 }
 
 /// Returns the pod's newest sandbox. A pod can have several sandboxes if the container runtime
@@ -39,11 +32,5 @@ pub fn run(uid: &str, arguments: &[String]) -> Result<(), NodeError> {
 fn newest_sandbox(uid: &str) -> Option<Sandbox> {
     state::sandboxes()
         .filter(|sandbox| sandbox.pod.uid == uid)
-        .max_by_key(|sandbox| {
-            sandbox
-                .netns
-                .metadata()
-                .and_then(|file| file.modified())
-                .ok()
-        })
+        .max_by_key(|sandbox| sandbox.netns.metadata().and_then(|file| file.modified()).ok())
 }

@@ -49,11 +49,7 @@ pub(crate) async fn sync_with_operator(agent: &AgentClient) -> io::Result<()> {
         for error in errors.iter().filter(|error| !logged.contains(*error)) {
             log_event!(&messages::NODE_SYNC_FAILED, fault = error);
         }
-        let interval = if errors.is_empty() {
-            MIN_POLL_INTERVAL
-        } else {
-            RETRY_INTERVAL
-        };
+        let interval = if errors.is_empty() { MIN_POLL_INTERVAL } else { RETRY_INTERVAL };
         tokio::time::sleep_until((started + interval).into()).await;
         logged = errors;
     }
@@ -95,9 +91,7 @@ pub(crate) fn apply_membership_changes(members: &Members, mut changes: Changes) 
     // Skip pods that already have a member. The CNI plugin may have added them during the long
     // poll.
     let running: Vec<_> = state::sandboxes().map(|sandbox| sandbox.pod).collect();
-    changes
-        .join
-        .retain(|joining| !running.contains(&joining.pod));
+    changes.join.retain(|joining| !running.contains(&joining.pod));
     if changes.join.is_empty() {
         return errors;
     }

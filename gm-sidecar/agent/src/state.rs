@@ -46,9 +46,7 @@ pub(crate) fn control_socket(id: &str) -> PathBuf {
 /// The iterator reads the state files lazily, so it skips sandboxes that are removed during
 /// iteration.
 pub(crate) fn sandboxes() -> impl Iterator<Item = Sandbox> {
-    list_directory(&members_directory())
-        .into_iter()
-        .filter_map(|path| load_sandbox(&path))
+    list_directory(&members_directory()).into_iter().filter_map(|path| load_sandbox(&path))
 }
 
 /// Returns whether no agent has removed this member. Its directory is no proof, because a member
@@ -153,11 +151,7 @@ pub(crate) fn remove_member(id: &str) {
 /// Deletes all state files and sockets. Failures are logged.
 pub(crate) fn remove_all_files() {
     for path in list_directory(Path::new(NODE_DIRECTORY)) {
-        let result = if path.is_dir() {
-            fs::remove_dir_all(&path)
-        } else {
-            fs::remove_file(&path)
-        };
+        let result = if path.is_dir() { fs::remove_dir_all(&path) } else { fs::remove_file(&path) };
         ok_or_log(&path, result);
     }
 }
@@ -173,9 +167,7 @@ pub(crate) fn remove_file(path: &Path) -> Result<(), NodeError> {
 /// Lists the paths in a directory. Treats a missing directory as empty, and logs other errors.
 pub(crate) fn list_directory(path: &Path) -> Vec<PathBuf> {
     let entries = ok_or_log(path, fs::read_dir(path)).into_iter().flatten();
-    entries
-        .filter_map(|entry| Some(ok_or_log(path, entry)?.path()))
-        .collect()
+    entries.filter_map(|entry| Some(ok_or_log(path, entry)?.path())).collect()
 }
 
 /// Converts a result to an option, and logs any error other than a missing file.
@@ -205,10 +197,7 @@ mod tests {
     #[ignore = "needs root"]
     fn a_record_that_the_member_has_replaced_is_ignored() {
         let directory = tempfile::tempdir().expect("a directory");
-        let (file, log) = (
-            directory.path().join(SANDBOX_FILE),
-            directory.path().join("log"),
-        );
+        let (file, log) = (directory.path().join(SANDBOX_FILE), directory.path().join("log"));
         fs::write(&file, RELEASED_SANDBOX).expect("written");
         assert!(load_sandbox(directory.path()).is_some());
         std::os::unix::fs::chown(&file, Some(7), None).expect("the member's file");
@@ -221,14 +210,8 @@ mod tests {
 
     #[test]
     fn state_files_keep_their_paths_and_encoding() {
-        assert_eq!(
-            member_directory("a"),
-            Path::new("/run/getvpn/node/members/a")
-        );
-        assert_eq!(
-            netns_owners_directory(),
-            Path::new("/run/getvpn/node/networks")
-        );
+        assert_eq!(member_directory("a"), Path::new("/run/getvpn/node/members/a"));
+        assert_eq!(netns_owners_directory(), Path::new("/run/getvpn/node/networks"));
 
         let directory = tempfile::tempdir().expect("a directory");
         let file = directory.path().join("sandbox.json");

@@ -38,19 +38,13 @@ pub(crate) fn run(
                     {
                         log_event!(&messages::NODE_MEMBER_START_FAILED, pod = %sandbox.pod, fault = %error);
                         let source = Blocker::NoKeys(error.to_string());
-                        report(NodeError::TakeoverBlocked {
-                            pod: sandbox.pod,
-                            source,
-                        });
+                        report(NodeError::TakeoverBlocked { pod: sandbox.pod, source });
                     }
                 }
                 TakeoverAction::Stop(id) => members.stop(&id),
                 TakeoverAction::Report(id, source) => {
                     if let Some(sandbox) = find(&id) {
-                        report(NodeError::TakeoverBlocked {
-                            pod: sandbox.pod,
-                            source,
-                        });
+                        report(NodeError::TakeoverBlocked { pod: sandbox.pod, source });
                     }
                 }
                 TakeoverAction::TakeCharge => {

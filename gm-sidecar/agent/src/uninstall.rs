@@ -98,17 +98,10 @@ mod tests {
     #[test]
     fn responses_are_classified_by_status_and_deletion_timestamp() {
         let found = |metadata| Ok(serde_json::from_value(metadata).expect("metadata"));
-        let failed = |code| {
-            Err(kube::Error::Api(
-                Status::failure("", "").with_code(code).boxed(),
-            ))
-        };
+        let failed = |code| Err(kube::Error::Api(Status::failure("", "").with_code(code).boxed()));
         for (response, expected) in [
             (found(json!({})), Present),
-            (
-                found(json!({ "deletionTimestamp": "2030-01-01T00:00:00Z" })),
-                Deleted,
-            ),
+            (found(json!({ "deletionTimestamp": "2030-01-01T00:00:00Z" })), Deleted),
             (failed(401), Unauthorized),
             (failed(403), Inconclusive),
             (failed(404), Deleted),
@@ -121,16 +114,10 @@ mod tests {
     #[test]
     fn the_plugin_stays_when_in_doubt_or_when_another_agent_starts() {
         let now = Instant::now();
-        for (state, expected) in [
-            (Present, false),
-            (Deleted, true),
-            (Unauthorized, true),
-            (Inconclusive, false),
-        ] {
-            assert_eq!(
-                detect_uninstall_with_retries(now, || false, || Ok(state)),
-                expected
-            );
+        for (state, expected) in
+            [(Present, false), (Deleted, true), (Unauthorized, true), (Inconclusive, false)]
+        {
+            assert_eq!(detect_uninstall_with_retries(now, || false, || Ok(state)), expected);
             // The next agent starts during the query.
             let is_replaced = Cell::new(false);
             assert!(!detect_uninstall_with_retries(
@@ -139,10 +126,6 @@ mod tests {
                 || Ok(state)
             ));
         }
-        assert!(!detect_uninstall_with_retries(
-            now,
-            || false,
-            || Err("unreachable".into())
-        ));
+        assert!(!detect_uninstall_with_retries(now, || false, || Err("unreachable".into())));
     }
 }

@@ -27,9 +27,7 @@ pub fn run() -> Result<(), NodeError> {
     }
     // Handle SIGTERM and SIGINT explicitly, because PID 1 of a container ignores them by default.
     let signals = SigSet::from_iter([Signal::SIGTERM, Signal::SIGINT]);
-    signals
-        .thread_block()
-        .map_err(NodeError::with_operation("block signals"))?;
+    signals.thread_block().map_err(NodeError::with_operation("block signals"))?;
     let (sender, received) = mpsc::channel();
     std::thread::spawn(move || sender.send(signals.wait()));
     let mut logged = String::new();
@@ -62,8 +60,6 @@ fn query_readiness(address: IpAddr) -> io::Result<String> {
     stream.set_read_timeout(Some(READINESS_REQUEST_TIMEOUT))?;
     stream.write_all(b"GET /readyz HTTP/1.1\r\nhost: localhost\r\nconnection: close\r\n\r\n")?;
     let mut response = String::new();
-    stream
-        .take(MAX_RESPONSE_BYTES)
-        .read_to_string(&mut response)?;
+    stream.take(MAX_RESPONSE_BYTES).read_to_string(&mut response)?;
     Ok(response)
 }

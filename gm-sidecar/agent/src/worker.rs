@@ -44,24 +44,14 @@ async fn run_tasks() -> io::Result<()> {
     tokio::spawn(feed_relay::serve_members(listener.try_into()?));
 
     let (sender, outgoing) = json_lines::channel();
-    let agent = AgentClient {
-        sender,
-        waiting: Mutex::default(),
-    };
+    let agent = AgentClient { sender, waiting: Mutex::default() };
     let stream = tokio::net::UnixStream::from_std(stream)?;
-    let exchange = json_lines::run_stream(
-        stream,
-        outgoing,
-        MAX_RESPONSE_BYTES,
-        Duration::MAX,
-        |response| {
-            let caller = lock(&agent.waiting)
-                .pop_front()
-                .ok_or(io::ErrorKind::InvalidData)?;
+    let exchange =
+        json_lines::run_stream(stream, outgoing, MAX_RESPONSE_BYTES, Duration::MAX, |response| {
+            let caller = lock(&agent.waiting).pop_front().ok_or(io::ErrorKind::InvalidData)?;
             let _ = caller.send(response);
             Ok(())
-        },
-    );
+        });
     tokio::try_join!(
         exchange,
         agent.send_heartbeats(),

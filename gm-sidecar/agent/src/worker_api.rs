@@ -39,13 +39,9 @@ impl AgentClient {
     /// The caller may cancel this, but the agent still does the work.
     pub(crate) async fn call<T: DeserializeOwned>(&self, call: &Call) -> io::Result<T> {
         let (sender, response) = oneshot::channel();
-        self.sender
-            .try_send(encode(call))
-            .map_err(io::Error::other)?;
+        self.sender.try_send(encode(call)).map_err(io::Error::other)?;
         lock(&self.waiting).push_back(sender);
-        Ok(serde_json::from_value(
-            response.await.map_err(io::Error::other)?,
-        )?)
+        Ok(serde_json::from_value(response.await.map_err(io::Error::other)?)?)
     }
 
     pub(crate) async fn send_heartbeats(&self) -> io::Result<()> {

@@ -74,10 +74,7 @@ impl Packet {
             destination: SocketAddr::new(header.destination, destination_port),
         };
         Some(Self {
-            flow: AnnouncedFlow {
-                protocol: header.protocol,
-                sockets,
-            },
+            flow: AnnouncedFlow { protocol: header.protocol, sockets },
             key: Flow::from_header(&header),
             traffic_class: header.traffic_class,
             hop_limit: header.hop_limit,
@@ -131,11 +128,7 @@ impl Packet {
         }
         let length = transport.len() as u8;
         let [high, low] = MAGIC.to_be_bytes();
-        let Self {
-            traffic_class: class,
-            hop_limit,
-            ..
-        } = *self;
+        let Self { traffic_class: class, hop_limit, .. } = *self;
         // A raw socket fills in the checksum of the IPv4 header.
         #[rustfmt::skip]
         let header: &[u8] = match is_ipv4 {
@@ -155,11 +148,7 @@ struct RecentFlows {
 
 impl RecentFlows {
     fn new(period: Duration) -> Self {
-        Self {
-            period,
-            hashes: HashSet::new(),
-            expires_at: None,
-        }
+        Self { period, hashes: HashSet::new(), expires_at: None }
     }
 
     #[inline]

@@ -68,10 +68,7 @@ impl SendBacklog {
         let packet = (self.free.pop()?, length);
         match existing {
             Some(queue) => queue.packets.push_back(packet),
-            None => self.flows.push_back(FlowQueue {
-                flow,
-                packets: [packet].into(),
-            }),
+            None => self.flows.push_back(FlowQueue { flow, packets: [packet].into() }),
         }
         self.count += 1;
         None
@@ -151,10 +148,7 @@ mod tests {
         assert!(enqueue_packet(&mut backlog, 2, 100, 0), "another flow");
         assert!(!enqueue_packet(&mut backlog, 1, 100, 2), "the same flow");
         assert_eq!(drain(&mut backlog), [1, 2]);
-        assert!(
-            enqueue_packet(&mut backlog, 1, 100, 0),
-            "nothing waits any more"
-        );
+        assert!(enqueue_packet(&mut backlog, 1, 100, 0), "nothing waits any more");
     }
 
     #[test]

@@ -71,9 +71,9 @@ impl Pseudotime {
         let millis = |d: Duration| u64::try_from(d.as_millis()).unwrap_or(u64::MAX);
         match now.checked_duration_since(self.at) {
             Some(later) => self.milliseconds.saturating_add(millis(later)),
-            None => self
-                .milliseconds
-                .saturating_sub(millis(self.at.saturating_duration_since(now))),
+            None => {
+                self.milliseconds.saturating_sub(millis(self.at.saturating_duration_since(now)))
+            }
         }
     }
 }
@@ -130,22 +130,13 @@ pub struct AntiReplaySettings {
 
 impl AntiReplaySettings {
     /// No replay protection.
-    pub const NONE: Self = Self {
-        time_window: None,
-        sender_window: false,
-    };
+    pub const NONE: Self = Self { time_window: None, sender_window: false };
 
     /// Returns settings that enable both time-based and counter-based anti-replay.
     pub const fn time_and_counter_based(window: Duration) -> Self {
-        Self {
-            time_window: Some(window),
-            sender_window: true,
-        }
+        Self { time_window: Some(window), sender_window: true }
     }
 
     /// Counter-based protection: a replay window per sender, without a time window.
-    pub const COUNTER_BASED: Self = Self {
-        time_window: None,
-        sender_window: true,
-    };
+    pub const COUNTER_BASED: Self = Self { time_window: None, sender_window: true };
 }

@@ -132,16 +132,14 @@ impl DeliveryQueue {
             !must_queue
         };
         self.bypassing.clear();
-        self.bypassing
-            .extend(inner.extract_if(self.queued.., bypasses_queue));
+        self.bypassing.extend(inner.extract_if(self.queued.., bypasses_queue));
         deliver(buffer, &self.bypassing);
         self.queued = inner.len();
         if self.queued == 0 {
             self.current.used = 0;
         } else if self.current.is_full() {
             let next = self.free.pop().unwrap_or_else(ReceiveBuffer::new);
-            self.full
-                .push_back(std::mem::replace(&mut self.current, next));
+            self.full.push_back(std::mem::replace(&mut self.current, next));
             self.queued = 0;
         }
     }
@@ -222,28 +220,12 @@ mod tests {
     #[test]
     fn small_packet_overtakes_only_other_flows() {
         let mut queue = DeliveryQueue::default();
-        assert_eq!(
-            enqueue_packet(&mut queue, 1, 1400, 1, false),
-            [1],
-            "nothing else is there"
-        );
+        assert_eq!(enqueue_packet(&mut queue, 1, 1400, 1, false), [1], "nothing else is there");
         assert_eq!(enqueue_packet(&mut queue, 1, 1400, 2, true), NONE);
-        assert_eq!(
-            enqueue_packet(&mut queue, 2, 100, 3, false),
-            [3],
-            "another flow"
-        );
-        assert_eq!(
-            enqueue_packet(&mut queue, 1, 100, 4, false),
-            NONE,
-            "the same flow"
-        );
+        assert_eq!(enqueue_packet(&mut queue, 2, 100, 3, false), [3], "another flow");
+        assert_eq!(enqueue_packet(&mut queue, 1, 100, 4, false), NONE, "the same flow");
         assert_eq!(drain(&mut queue), [2, 4]);
-        assert_eq!(
-            enqueue_packet(&mut queue, 1, 100, 5, true),
-            [5],
-            "nothing waits any more"
-        );
+        assert_eq!(enqueue_packet(&mut queue, 1, 100, 5, true), [5], "nothing waits any more");
     }
 
     #[test]
@@ -254,11 +236,7 @@ mod tests {
         }
         assert!(queue.next_receive_buffer().is_none());
         assert_eq!(drain(&mut queue).len(), 2 * MAX_QUEUED_BUFFERS);
-        assert_eq!(
-            enqueue_packet(&mut queue, 1, 60_000, 1, true),
-            [1],
-            "the socket is still full"
-        );
+        assert_eq!(enqueue_packet(&mut queue, 1, 60_000, 1, true), [1], "the socket is still full");
         assert_eq!(enqueue_packet(&mut queue, 1, 60_000, 2, false), [2]);
         assert!(enqueue_packet(&mut queue, 1, 60_000, 3, true).is_empty());
         assert!(queue.has_spare_buffers());

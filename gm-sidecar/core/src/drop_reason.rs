@@ -141,10 +141,7 @@ pub struct DropCounters {
 
 impl Default for DropCounters {
     fn default() -> Self {
-        Self {
-            totals: std::array::from_fn(|_| AtomicU64::new(0)),
-            recent: Mutex::default(),
-        }
+        Self { totals: std::array::from_fn(|_| AtomicU64::new(0)), recent: Mutex::default() }
     }
 }
 
@@ -170,16 +167,12 @@ impl DropCounters {
 
     /// Returns the number of packets dropped for `reason`.
     pub fn get(&self, reason: DropReason) -> u64 {
-        self.totals
-            .get(reason as usize)
-            .map_or(0, |counter| counter.load(Ordering::Relaxed))
+        self.totals.get(reason as usize).map_or(0, |counter| counter.load(Ordering::Relaxed))
     }
 
     /// Iterates over all reasons and their counts.
     pub fn iter(&self) -> impl Iterator<Item = (DropReason, u64)> + '_ {
-        DropReason::ALL
-            .iter()
-            .map(|&reason| (reason, self.get(reason)))
+        DropReason::ALL.iter().map(|&reason| (reason, self.get(reason)))
     }
 }
 
@@ -189,14 +182,9 @@ mod tests {
 
     #[test]
     fn labels_are_unique_metric_names() {
-        let mut labels: Vec<_> = DropReason::ALL
-            .iter()
-            .map(|reason| reason.label())
-            .collect();
+        let mut labels: Vec<_> = DropReason::ALL.iter().map(|reason| reason.label()).collect();
         assert!(
-            labels
-                .iter()
-                .all(|label| label.bytes().all(|b| b.is_ascii_lowercase() || b == b'_'))
+            labels.iter().all(|label| label.bytes().all(|b| b.is_ascii_lowercase() || b == b'_'))
         );
         labels.sort_unstable();
         labels.dedup();

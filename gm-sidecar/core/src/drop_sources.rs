@@ -85,10 +85,8 @@ impl DropSourceTable {
     /// Records dropped packets from one source address. If the table is full, evicts the least
     /// recently updated entry.
     pub fn record_drops(&mut self, new: DropSource) {
-        if let Some(known) = self
-            .0
-            .iter_mut()
-            .find(|known| known.has_same_group_source_and_reason(&new))
+        if let Some(known) =
+            self.0.iter_mut().find(|known| known.has_same_group_source_and_reason(&new))
         {
             known.merge(&new);
             return;
@@ -122,10 +120,7 @@ impl DropSourceTable {
 pub fn recent_drop_sources(group_id: u32, all: &[DropSource]) -> Vec<DropSource> {
     let mut last: Vec<DropSource> = Vec::new();
     for entry in all.iter().filter(|entry| entry.group_id == group_id) {
-        match last
-            .iter_mut()
-            .find(|known| known.has_same_group_source_and_reason(entry))
-        {
+        match last.iter_mut().find(|known| known.has_same_group_source_and_reason(entry)) {
             Some(known) => known.merge(entry),
             None => last.push(*entry),
         }
@@ -196,19 +191,13 @@ mod tests {
             });
         }
         assert_eq!(hosts(1, offenders.as_slice()), [1]);
-        assert_eq!(
-            recent_drop_sources(2, offenders.as_slice()).len(),
-            MAX_DROP_SOURCES_PER_GROUP
-        );
+        assert_eq!(recent_drop_sources(2, offenders.as_slice()).len(), MAX_DROP_SOURCES_PER_GROUP);
         for group_id in 3..100 {
             for host in 0..=u8::MAX {
                 offenders.record_drops(replay_from(host, group_id, start + Duration::from_secs(1)));
             }
         }
-        assert_eq!(
-            (offenders.0.len(), offenders.0.capacity()),
-            (MAX_DROP_SOURCES, capacity)
-        );
+        assert_eq!((offenders.0.len(), offenders.0.capacity()), (MAX_DROP_SOURCES, capacity));
     }
 
     #[test]
@@ -220,15 +209,9 @@ mod tests {
             packets: 3,
             ..replay_from(1, 1, last_seen)
         };
-        let old = DropSource {
-            reason: InboundDropReason::TooOld,
-            ..replay_from(1, 1, start)
-        };
+        let old = DropSource { reason: InboundDropReason::TooOld, ..replay_from(1, 1, start) };
         let all = [of_queue(5, later), old, of_queue(4, start)];
-        let merged = DropSource {
-            packets: 6,
-            ..of_queue(5, later)
-        };
+        let merged = DropSource { packets: 6, ..of_queue(5, later) };
         assert_eq!(recent_drop_sources(1, &all), [merged, old]);
     }
 }

@@ -7,11 +7,7 @@
 // Forbid I/O and clock access outside of tests. `clippy.toml` lists the forbidden APIs.
 #![cfg_attr(
     not(test),
-    forbid(
-        clippy::disallowed_macros,
-        clippy::disallowed_methods,
-        clippy::disallowed_types
-    )
+    forbid(clippy::disallowed_macros, clippy::disallowed_methods, clippy::disallowed_types)
 )]
 
 pub mod announcements;

@@ -103,10 +103,7 @@ mod tests {
         }
         let find = |port| drops.as_slice().iter().find(|flow| flow.port == port);
         assert_eq!(drops.as_slice().len(), MAX_FLOWS);
-        assert_eq!(
-            find(0).map(|flow| (flow.packets, flow.bytes)),
-            Some((1000, 100_000))
-        );
+        assert_eq!(find(0).map(|flow| (flow.packets, flow.bytes)), Some((1000, 100_000)));
         assert!(find(1).is_none() && find(1000).is_some());
     }
 }

@@ -37,9 +37,7 @@ impl<K: Ord + Hash, V: Eq> SharedMap<K, V> {
 
     /// Returns the entries in no particular order.
     pub fn iter(&self) -> impl Iterator<Item = &(K, V)> {
-        self.0
-            .iter()
-            .flat_map(|shard| shard.iter().map(Arc::as_ref))
+        self.0.iter().flat_map(|shard| shard.iter().map(Arc::as_ref))
     }
 
     /// Returns each key whose value differs in `new`, with its old and new value.
@@ -48,13 +46,8 @@ impl<K: Ord + Hash, V: Eq> SharedMap<K, V> {
         let shards = self.0.iter().zip(new.0.iter());
         for (old, new) in shards.filter(|(old, new)| !Arc::ptr_eq(old, new)) {
             let (mut old, mut new) = (old.iter().peekable(), new.iter().peekable());
-            while let Some(key) = old
-                .peek()
-                .copied()
-                .into_iter()
-                .chain(new.peek().copied())
-                .map(|it| &it.0)
-                .min()
+            while let Some(key) =
+                old.peek().copied().into_iter().chain(new.peek().copied()).map(|it| &it.0).min()
             {
                 let [before, after] = [&mut old, &mut new].map(|it| it.next_if(|it| it.0 == *key));
                 if before != after {
@@ -67,9 +60,7 @@ impl<K: Ord + Hash, V: Eq> SharedMap<K, V> {
 }
 
 fn shard_index(key: &impl Hash) -> usize {
-    let [low, ..] = BuildHasherDefault::<DefaultHasher>::new()
-        .hash_one(key)
-        .to_le_bytes();
+    let [low, ..] = BuildHasherDefault::<DefaultHasher>::new().hash_one(key).to_le_bytes();
     usize::from(low) % SHARDS
 }
 

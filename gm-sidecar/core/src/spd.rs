@@ -43,9 +43,7 @@ impl Selector {
     /// the member pods.
     pub fn is_between_members(&self) -> bool {
         self.source == self.destination
-            && MEMBERS
-                .map(AddressRange::from_network)
-                .contains(&self.source)
+            && MEMBERS.map(AddressRange::from_network).contains(&self.source)
     }
 
     pub(crate) fn matches_probe_ports(&self) -> bool {
@@ -116,9 +114,7 @@ impl CompiledRule {
         self.source.contains(&flow.source)
             && self.destination.contains(&flow.destination)
             && !(self.between_members && flow.is_multicast())
-            && self
-                .protocol
-                .is_none_or(|protocol| protocol == flow.protocol)
+            && self.protocol.is_none_or(|protocol| protocol == flow.protocol)
             && match &self.ports {
                 None => true,
                 Some(_) if flow.later_fragment => self.action != Action::Clear,
@@ -170,13 +166,8 @@ impl AccessList {
             false => address_to_u128(range.start())..=address_to_u128(range.end()),
         };
         let all = |ports: &RangeInclusive<u16>| *ports == (0..=u16::MAX);
-        let ports =
-            (!all(&selector.source_ports) || !all(&selector.destination_ports)).then(|| {
-                (
-                    selector.source_ports.clone(),
-                    selector.destination_ports.clone(),
-                )
-            });
+        let ports = (!all(&selector.source_ports) || !all(&selector.destination_ports))
+            .then(|| (selector.source_ports.clone(), selector.destination_ports.clone()));
         let rule = CompiledRule {
             source: numbers(selector.source),
             destination: numbers(selector.destination),
@@ -216,14 +207,12 @@ impl AccessList {
 
     /// Returns the group and SA number of every rule that matches and encrypts.
     pub(crate) fn all_matches(&self, flow: &Flow) -> impl Iterator<Item = (u16, u16)> {
-        self.rules(flow.family)
-            .iter()
-            .filter_map(|rule| match rule.verdict() {
-                Verdict::Protect { group, association } if rule.matches(flow) => {
-                    Some((group, association))
-                }
-                _ => None,
-            })
+        self.rules(flow.family).iter().filter_map(|rule| match rule.verdict() {
+            Verdict::Protect { group, association } if rule.matches(flow) => {
+                Some((group, association))
+            }
+            _ => None,
+        })
     }
 
     /// Returns whether the group has a rule that encrypts traffic between these addresses. Ignores
@@ -287,10 +276,7 @@ impl<T: Copy> FlowCache<T> {
     const SLOT_COUNT: usize = 1024;
 
     pub fn new() -> Self {
-        Self {
-            entries: (0..Self::SLOT_COUNT).map(|_| None).collect(),
-            generation: 0,
-        }
+        Self { entries: (0..Self::SLOT_COUNT).map(|_| None).collect(), generation: 0 }
     }
 
     /// Returns the cached value for a flow, or computes it with `search`. `generation` is the

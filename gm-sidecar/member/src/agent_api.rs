@@ -70,10 +70,7 @@ pub enum Request {
         hosts: BTreeSet<std::net::IpAddr>,
     },
     /// The same for UDP flows. See [`crate::kernel::open_connections::udp_flows::take_over`].
-    AdoptUdpFlows {
-        pod: String,
-        services: BTreeSet<SocketAddr>,
-    },
+    AdoptUdpFlows { pod: String, services: BTreeSet<SocketAddr> },
 }
 
 /// The node agent's response. Errors are plain strings, for compatibility with older clients.

@@ -35,10 +35,7 @@ pub enum Call {
     /// Returns the result of [`crate::pod::operator::OperatorClient::post_for_pod`].
     Post(OperatorRequest),
     /// See [`crate::agent_api::Request::AdoptConnections`].
-    AdoptConnections {
-        services: BTreeSet<SocketAddr>,
-        hosts: BTreeSet<IpAddr>,
-    },
+    AdoptConnections { services: BTreeSet<SocketAddr>, hosts: BTreeSet<IpAddr> },
     /// See [`crate::agent_api::Request::AdoptUdpFlows`].
     AdoptUdpFlows { services: BTreeSet<SocketAddr> },
 }

@@ -95,10 +95,8 @@ mod tests {
     /// Broadcasts a uevent in this network namespace. The kernel allows the namespace's
     /// administrator to do so.
     fn send_uevent(lines: &[&str]) {
-        let payload: Vec<u8> = lines
-            .iter()
-            .flat_map(|line| [line.as_bytes(), &[0]].concat())
-            .collect();
+        let payload: Vec<u8> =
+            lines.iter().flat_map(|line| [line.as_bytes(), &[0]].concat()).collect();
         let length = u32::try_from(16 + payload.len()).expect("a short event");
         // Netlink header: length, a type outside the reserved control range, `NLM_F_REQUEST`,
         // sequence 1, port 0.

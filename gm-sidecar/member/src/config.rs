@@ -72,10 +72,7 @@ pub struct ConfigError {
 
 impl ConfigError {
     pub(crate) fn new(path: &Path, problem: impl ToString) -> Self {
-        Self {
-            path: path.to_owned(),
-            problem: crds::text::to_single_line(&problem.to_string()),
-        }
+        Self { path: path.to_owned(), problem: crds::text::to_single_line(&problem.to_string()) }
     }
 }
 
@@ -149,9 +146,7 @@ impl Config {
     /// Returns the key server addresses of all groups.
     pub fn key_servers(&self) -> Vec<SocketAddr> {
         let groups = self.groups.iter();
-        groups
-            .flat_map(|group| group.key_servers.iter().copied())
-            .collect()
+        groups.flat_map(|group| group.key_servers.iter().copied()).collect()
     }
 
     /// Returns the configuration of the group `group_id`.
@@ -168,10 +163,7 @@ impl Config {
             Some((group.group_id, receivers))
         });
         let destinations = BTreeMap::from_iter(copies);
-        MulticastReplication {
-            accepts_copies: is_pod || !destinations.is_empty(),
-            destinations,
-        }
+        MulticastReplication { accepts_copies: is_pod || !destinations.is_empty(), destinations }
     }
 
     /// Returns the flows that may pass as plaintext before registration, in this order:
@@ -183,9 +175,7 @@ impl Config {
             LocalBypass::Include => self.groups.as_slice(),
             LocalBypass::Exclude => &[],
         };
-        let bypass = bypass
-            .iter()
-            .flat_map(|group| build_selectors(&group.bypass));
+        let bypass = bypass.iter().flat_map(|group| build_selectors(&group.bypass));
         bypass.chain(build_selectors(&self.allow_clear)).collect()
     }
 }

@@ -59,10 +59,7 @@ struct ReregisterRequest {
 /// error with the path added. Also fails if another process is listening on the socket.
 pub fn bind(path: &Path) -> io::Result<UnixListener> {
     let with_path = |error: io::Error| {
-        io::Error::new(
-            error.kind(),
-            format!("controlSocket: {}: {error}", path.display()),
-        )
+        io::Error::new(error.kind(), format!("controlSocket: {}: {error}", path.display()))
     };
     if let Some(directory) = path.parent() {
         std::fs::create_dir_all(directory).map_err(with_path)?;
@@ -102,9 +99,7 @@ pub async fn serve(
         .route("/v1/shutdown", post(handle_shutdown_request))
         .with_state(endpoint)
         .merge(runtime::observability::router(health, registry));
-    axum::serve(listener, router)
-        .with_graceful_shutdown(async move { shutdown.wait().await })
-        .await
+    axum::serve(listener, router).with_graceful_shutdown(async move { shutdown.wait().await }).await
 }
 
 #[derive(Clone)]
@@ -125,11 +120,7 @@ impl HandlerState {
 }
 
 fn shutting_down_response() -> Response {
-    (
-        StatusCode::SERVICE_UNAVAILABLE,
-        "the member is shutting down\n",
-    )
-        .into_response()
+    (StatusCode::SERVICE_UNAVAILABLE, "the member is shutting down\n").into_response()
 }
 
 async fn handle_status_request(State(endpoint): State<HandlerState>) -> Response {
@@ -151,11 +142,7 @@ async fn handle_reregister_request(State(endpoint): State<HandlerState>, body: B
             return (StatusCode::BAD_REQUEST, format!("body: {error}\n")).into_response();
         }
     };
-    let response = endpoint.send_command(|reply| Command::Reregister {
-        group_id,
-        fresh,
-        reply,
-    });
+    let response = endpoint.send_command(|reply| Command::Reregister { group_id, fresh, reply });
     match response.await {
         Some(0) => (StatusCode::NOT_FOUND, "no such group\n").into_response(),
         Some(groups) => Json(serde_json::json!({ "groups": groups })).into_response(),

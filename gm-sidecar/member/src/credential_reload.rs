@@ -81,11 +81,7 @@ impl CredentialWatcher {
         match credentials::load_group_settings(&config) {
             Ok(settings) => {
                 self.last_error = None;
-                Some(ConfigUpdate {
-                    config,
-                    settings,
-                    recreated_groups: Vec::new(),
-                })
+                Some(ConfigUpdate { config, settings, recreated_groups: Vec::new() })
             }
             Err(error) => {
                 let message = error.to_string();
@@ -107,11 +103,7 @@ fn credential_files(group: &GroupConfig) -> Vec<&PathBuf> {
     let authentication = &group.authentication;
     let mut files: Vec<&PathBuf> = authentication.pre_shared_key_file.iter().collect();
     if let Some(certificate) = &authentication.certificate {
-        files.extend([
-            &certificate.chain_file,
-            &certificate.key_file,
-            &certificate.trust_file,
-        ]);
+        files.extend([&certificate.chain_file, &certificate.key_file, &certificate.trust_file]);
     }
     files
 }
@@ -175,14 +167,9 @@ groups:
         assert!(watcher.reload_if_changed().is_none(), "already reloaded");
 
         std::fs::write(home.join("chain.pem"), "half a certif").expect("written");
-        assert!(
-            watcher.reload_if_changed().is_none(),
-            "the certificate is truncated"
-        );
+        assert!(watcher.reload_if_changed().is_none(), "the certificate is truncated");
         let third = certify(home, &key);
-        let update = watcher
-            .reload_if_changed()
-            .expect("the certificate is valid again");
+        let update = watcher.reload_if_changed().expect("the certificate is valid again");
         assert_eq!(leaf_certificate(&update), third);
     }
 }

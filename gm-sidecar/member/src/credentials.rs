@@ -26,11 +26,7 @@ const MIN_PSK_LEN: usize = 16;
 /// Loads the settings and credential files of every group in `config`. Errors: Returns a
 /// [`ConfigError`] for the first unusable file.
 pub fn load_group_settings(config: &Config) -> Result<Vec<GroupSettings>, ConfigError> {
-    config
-        .groups
-        .iter()
-        .map(|group| load_group(config, group))
-        .collect()
+    config.groups.iter().map(|group| load_group(config, group)).collect()
 }
 
 /// Verifies the member's own certificates against its trust anchors. Returns a `(group ID, error)`
@@ -56,10 +52,7 @@ fn load_group(config: &Config, group: &GroupConfig) -> Result<GroupSettings, Con
     let configured_identity = group.identity.as_ref().unwrap_or(&config.identity);
     let mut identity = to_identification(configured_identity);
     let mut gdoi_certificate = None;
-    let credentials = match (
-        &authentication.pre_shared_key_file,
-        &authentication.certificate,
-    ) {
+    let credentials = match (&authentication.pre_shared_key_file, &authentication.certificate) {
         (_, Some(files)) => {
             let (own, key) = load_certificate_credentials(config, files)?;
             let chain_file = config.resolve_path(&files.chain_file);
@@ -67,8 +60,7 @@ fn load_group(config: &Config, group: &GroupConfig) -> Result<GroupSettings, Con
             if configured_identity.kind == IdentityKind::DistinguishedName {
                 identity = own.distinguished_name().map_err(|error| unusable(&error))?;
             }
-            own.check_identity(&identity)
-                .map_err(|error| unusable(&error))?;
+            own.check_identity(&identity).map_err(|error| unusable(&error))?;
             if group.protocol == KeyProtocol::Gdoi {
                 let result = gdoi::phase1::Credentials::new(identity.clone(), &own, key.as_bytes());
                 let problem = "GDOI needs an RSA key of at least 2048 bits";
@@ -126,11 +118,7 @@ fn build_protocol_settings(group: &GroupConfig) -> Protocol {
                 None => Identification::from_group_id(group.group_id),
             },
             member: group.identity.as_ref().map(to_identification),
-            key_servers: group
-                .key_server_identities
-                .iter()
-                .map(to_identification)
-                .collect(),
+            key_servers: group.key_server_identities.iter().map(to_identification).collect(),
         }),
     }
 }
@@ -219,11 +207,7 @@ mod tests {
         );
         std::fs::write(&path, "not a key").expect("temporary file");
         let error = load_pre_shared_key(&path).err().expect("no key");
-        assert!(
-            error
-                .to_string()
-                .ends_with("must hold hexadecimal digits only")
-        );
+        assert!(error.to_string().ends_with("must hold hexadecimal digits only"));
     }
 
     #[test]
@@ -252,10 +236,7 @@ groups:
         let config = Config::load(&file).expect("valid");
         let groups = load_group_settings(&config).expect("credentials");
         assert_eq!(groups[0].identity, Identification::from_key_id(b"edge"));
-        assert_eq!(
-            groups[1].identity,
-            Identification::from_fqdn("edge.example")
-        );
+        assert_eq!(groups[1].identity, Identification::from_fqdn("edge.example"));
     }
 
     #[test]
@@ -297,17 +278,12 @@ groups:
         assert!(doubts(&good, &good).expect("usable").is_empty());
         write("gdoi.yaml", &format!("{text}  protocol: GDOI\n"));
         let by_gdoi = Config::load(&home.join("gdoi.yaml"));
-        let error = load_group_settings(&by_gdoi.expect("valid"))
-            .err()
-            .expect("no RSA key");
+        let error = load_group_settings(&by_gdoi.expect("valid")).err().expect("no RSA key");
         assert!(error.to_string().contains("own.key: GDOI needs an RSA key"));
         let expired = doubts(&issue("edge.example", 2026), &good).expect("renewable");
         assert!(matches!(&expired[..], [(7, error)] if error.is_validity_period_error()));
         let error = doubts(&issue("web.example", 2030), &good).expect_err("another name");
         let error = error.to_string();
-        assert!(
-            error.contains("chain.pem: ") && error.contains("is a CA certificate"),
-            "{error}"
-        );
+        assert!(error.contains("chain.pem: ") && error.contains("is a CA certificate"), "{error}");
     }
 }

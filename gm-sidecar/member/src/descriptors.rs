@@ -15,10 +15,7 @@ pub const TUN_DEVICE_PATH: &str = "/dev/net/tun";
 /// Opens a descriptor for one queue of a TUN device in this thread's network namespace.
 pub fn open_tun_device() -> io::Result<OwnedFd> {
     let mut options = File::options();
-    options
-        .read(true)
-        .write(true)
-        .custom_flags(libc::O_NONBLOCK);
+    options.read(true).write(true).custom_flags(libc::O_NONBLOCK);
     Ok(options.open(TUN_DEVICE_PATH)?.into())
 }
 

@@ -191,12 +191,10 @@ impl Feed {
                     return Err(io::Error::other("cannot update the nftables tables"));
                 }
                 Action::ListConnections(vacated) => {
-                    self.block(turn, move |feed| feed.reset_connections(&vacated))
-                        .await
+                    self.block(turn, move |feed| feed.reset_connections(&vacated)).await
                 }
                 Action::ForgetFlows(reused) => {
-                    self.block(turn, move |_| pair_keys::forget_flows(&reused))
-                        .await?
+                    self.block(turn, move |_| pair_keys::forget_flows(&reused)).await?
                 }
                 Action::AdoptConnections => self.block(turn, Self::adopt_connections).await,
                 Action::SendKeepalives => self.block(turn, Self::send_keepalives).await,
@@ -231,13 +229,10 @@ impl Feed {
     ) {
         self.preload_keys(data_path);
         let mut roster = RosterReader::new(&config.name);
-        let inherited = roster
-            .read_protected_addresses()
-            .ok()
-            .map(|protected| Inherited {
-                protected,
-                resets: roster.read_resets().unwrap_or_default(),
-            });
+        let inherited = roster.read_protected_addresses().ok().map(|protected| Inherited {
+            protected,
+            resets: roster.read_resets().unwrap_or_default(),
+        });
         self.0.running.get_or_init(|| Running {
             kernel,
             health,
@@ -306,9 +301,7 @@ impl State {
         };
         if let Some(id) = self.feed.first_awaited_group() {
             let reason = format!("waiting for the operator's updates for group {id}");
-            running
-                .health
-                .block_readiness(ROSTER_READINESS_CHECK, reason);
+            running.health.block_readiness(ROSTER_READINESS_CHECK, reason);
         }
         let step = (self.rules.announcements.as_ref()).map(|settings| settings.step);
         if step != self.announcements.0 {

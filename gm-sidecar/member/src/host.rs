@@ -75,9 +75,7 @@ impl Record {
         let path = directory.join(RECORD_FILE);
         let record = fs::read(&path).and_then(|json| match serde_json::from_slice(&json)? {
             record @ Self { format: FORMAT, .. } => Ok(record),
-            _ => Err(io::Error::other(
-                "a later release wrote this file; upgrade gm-sidecar",
-            )),
+            _ => Err(io::Error::other("a later release wrote this file; upgrade gm-sidecar")),
         });
         match record {
             Err(error) if error.kind() == ErrorKind::NotFound => Ok(None),
@@ -89,9 +87,7 @@ impl Record {
 /// Returns `None` unless this host has joined.
 pub fn control_socket() -> Option<PathBuf> {
     let directory = Path::new(DIRECTORY);
-    directory
-        .exists()
-        .then(|| directory.join(CONTROL_SOCKET_FILE))
+    directory.exists().then(|| directory.join(CONTROL_SOCKET_FILE))
 }
 
 fn describe_running_member() -> Option<String> {
@@ -102,9 +98,7 @@ fn describe_running_member() -> Option<String> {
 /// Requires a tokio runtime.
 pub async fn install_initial_firewall() -> Result<(PodEnvironment, Rules), HostError> {
     if let Some(process) = describe_running_member() {
-        return Err(HostError::Refused(format!(
-            "the member already runs as {process}"
-        )));
+        return Err(HostError::Refused(format!("the member already runs as {process}")));
     }
     let directory = Path::new(DIRECTORY);
     let not_joined =
@@ -129,30 +123,17 @@ pub async fn install_initial_firewall() -> Result<(PodEnvironment, Rules), HostE
         FirewallState::Inactive => directory.join(pod::host_mode::JOINING_FILE).exists(),
     };
     let (failure_mode, allowed) = match &saved {
-        Some(config) => (
-            config.failure_mode,
-            config.flows_allowed_before_registration(),
-        ),
-        None => (
-            FailureMode::FailClosed,
-            build_selectors(&[FlowEntry::ssh_server()]),
-        ),
+        Some(config) => (config.failure_mode, config.flows_allowed_before_registration()),
+        None => (FailureMode::FailClosed, build_selectors(&[FlowEntry::ssh_server()])),
     };
     let closed = failure_mode == FailureMode::FailClosed && !is_inbound_only;
-    let mut rules = Rules::new(
-        firewall,
-        TrafficPlan::for_unregistered_member(closed, allowed),
-    );
+    let mut rules = Rules::new(firewall, TrafficPlan::for_unregistered_member(closed, allowed));
     if is_inbound_only {
         rules.pod.step = MigrationStep::InboundOnly;
     }
     runner::check_interfaces_and_install_firewall(&mut rules).await?;
-    remove_stale_routing(&NetworkConfig::default())
-        .await
-        .map_err(RunError::from)?;
-    let Record {
-        host, interfaces, ..
-    } = record?;
+    remove_stale_routing(&NetworkConfig::default()).await.map_err(RunError::from)?;
+    let Record { host, interfaces, .. } = record?;
     let environment = PodEnvironment {
         name: host.unique_name(),
         namespace: host.namespace,
@@ -173,9 +154,7 @@ pub async fn install_initial_firewall() -> Result<(PodEnvironment, Rules), HostE
 /// Undoes `join` if the operator has removed this host. Returns whether it did. The unit stays, but
 /// its condition fails. Requires a tokio runtime.
 pub async fn clean_up_if_removed() -> Result<bool, HostError> {
-    let is_removed = Path::new(DIRECTORY)
-        .join(pod::host_mode::REMOVED_FILE)
-        .exists();
+    let is_removed = Path::new(DIRECTORY).join(pod::host_mode::REMOVED_FILE).exists();
     if is_removed {
         remove_state().await?;
         runtime::log_event!(&crate::messages::HOST_REMOVED);
@@ -192,20 +171,16 @@ pub async fn leave() -> Result<(), HostError> {
 fn stop_member() -> Result<(), HostError> {
     service::uninstall()?;
     match describe_running_member() {
-        Some(process) => Err(HostError::Refused(format!(
-            "the member runs as {process}; stop it first"
-        ))),
+        Some(process) => {
+            Err(HostError::Refused(format!("the member runs as {process}; stop it first")))
+        }
         None => Ok(()),
     }
 }
 
 async fn remove_state() -> Result<(), HostError> {
-    let removed = remove_kernel_state(
-        MEMBER_NAME,
-        &NetworkConfig::default(),
-        &default_tun_device(),
-    )
-    .await;
+    let removed =
+        remove_kernel_state(MEMBER_NAME, &NetworkConfig::default(), &default_tun_device()).await;
     removed.map_err(RunError::from)?;
     remove_directory(Path::new(DIRECTORY))
 }

@@ -34,9 +34,7 @@ pub(crate) fn check_coverage(rules: &Rules) -> Option<String> {
         rules.is_forwarding
             || rule.is_between_members()
             || rule.destination.start().is_multicast()
-            || own
-                .iter()
-                .any(|it| rule.source.contains(*it) || rule.destination.contains(*it))
+            || own.iter().any(|it| rule.source.contains(*it) || rule.destination.contains(*it))
     });
     (!is_covered && !plan.closed && !plan.exposed && !own.is_empty()).then(|| {
         "no Permit rule covers this host, so it encrypts nothing; add a rule for its address. `between: Members` covers only hosts that joined with `gm-sidecar join`".to_owned()

@@ -57,10 +57,7 @@ pub enum IkeError {
     )]
     Forbidden { action: &'static str },
     #[error("ike: cannot {action}")]
-    Socket {
-        action: &'static str,
-        source: io::Error,
-    },
+    Socket { action: &'static str, source: io::Error },
 }
 
 /// The IKE sockets of a member.
@@ -152,8 +149,7 @@ impl IkeSockets {
     /// Sets the source address for all peers with the IP version of `remote`. With `None`, the
     /// kernel selects the address.
     pub fn set_source_address(&mut self, source: Option<IpAddr>, remote: SocketAddr) {
-        self.sources
-            .retain(|known| known.is_ipv4() != remote.is_ipv4());
+        self.sources.retain(|known| known.is_ipv4() != remote.is_ipv4());
         self.sources.extend(source);
     }
 
@@ -200,9 +196,7 @@ impl IkeSockets {
             return sender.send(transmit.local.ip(), transmit.remote, &transmit.payload);
         }
         let remote = transmit.remote;
-        let socket = self
-            .socket_for_peer(remote)
-            .ok_or(io::ErrorKind::AddrNotAvailable)?;
+        let socket = self.socket_for_peer(remote).ok_or(io::ErrorKind::AddrNotAvailable)?;
         let mut sources = self.sources.iter();
         match sources.find(|source| source.is_ipv4() == remote.is_ipv4()) {
             Some(source) => send_ike(socket.as_raw_fd(), *source, remote, &transmit.payload),
@@ -211,11 +205,7 @@ impl IkeSockets {
     }
 
     fn socket_for_peer(&self, remote: SocketAddr) -> Option<&Arc<UdpSocket>> {
-        if remote.is_ipv4() {
-            self.v4.as_ref()
-        } else {
-            self.v6.as_ref()
-        }
+        if remote.is_ipv4() { self.v4.as_ref() } else { self.v6.as_ref() }
     }
 
     fn bind_udp_socket(&self, address: SocketAddr) -> Result<Arc<UdpSocket>, IkeError> {
@@ -226,32 +216,18 @@ impl IkeSockets {
                 _ => IkeError::Socket { action, source },
             }
         };
-        let socket = Socket::new(
-            Domain::for_address(address),
-            Type::DGRAM,
-            Some(Protocol::UDP),
-        )
-        .map_err(with_context("open a socket"))?;
+        let socket = Socket::new(Domain::for_address(address), Type::DGRAM, Some(Protocol::UDP))
+            .map_err(with_context("open a socket"))?;
         if address.is_ipv6() {
-            socket
-                .set_only_v6(true)
-                .map_err(with_context("limit a socket to IPv6"))?;
+            socket.set_only_v6(true).map_err(with_context("limit a socket to IPv6"))?;
         }
-        socket
-            .set_mark(self.mark)
-            .map_err(with_context("mark a socket"))?;
-        socket
-            .set_nonblocking(true)
-            .map_err(with_context("make a socket non-blocking"))?;
-        socket
-            .bind(&address.into())
-            .map_err(with_context(BIND_ERROR_CONTEXT))?;
+        socket.set_mark(self.mark).map_err(with_context("mark a socket"))?;
+        socket.set_nonblocking(true).map_err(with_context("make a socket non-blocking"))?;
+        socket.bind(&address.into()).map_err(with_context(BIND_ERROR_CONTEXT))?;
         let socket = UdpSocket::from_std(socket.into())
             .map_err(with_context("register a socket with the async runtime"))?;
         let socket = Arc::new(socket);
-        let local = socket
-            .local_addr()
-            .map_err(with_context("get a socket's local address"))?;
+        let local = socket.local_addr().map_err(with_context("get a socket's local address"))?;
         drop(self.spawn_reader(Arc::clone(&socket), local));
         Ok(socket)
     }

@@ -102,10 +102,7 @@ pub(crate) struct ReconcilerHandle {
 impl Kernel {
     /// Creates the desired state. Nothing is written before [`Self::start`].
     pub(crate) fn new(initial: Ruleset) -> Self {
-        Self {
-            desired: watch::Sender::new((1, initial)),
-            status: watch::Sender::default(),
-        }
+        Self { desired: watch::Sender::new((1, initial)), status: watch::Sender::default() }
     }
 
     /// Starts the reconciler in this thread's network namespace, with this thread's capabilities.
@@ -146,10 +143,8 @@ impl Kernel {
             if it.rules.pod != *rules {
                 Arc::make_mut(&mut it.rules).pod = rules.clone();
             }
-            it.elements = Elements {
-                esp_flows: Arc::clone(&it.elements.esp_flows),
-                ..elements.clone()
-            };
+            it.elements =
+                Elements { esp_flows: Arc::clone(&it.elements.esp_flows), ..elements.clone() };
         });
     }
 
@@ -188,9 +183,7 @@ struct StopGuard(Kernel);
 
 impl Drop for StopGuard {
     fn drop(&mut self) {
-        self.0
-            .status
-            .send_modify(|it| (it.generation, it.applied) = (u64::MAX, None));
+        self.0.status.send_modify(|it| (it.generation, it.applied) = (u64::MAX, None));
     }
 }
 

@@ -20,11 +20,7 @@ impl ResolvedNames {
     /// Resolves all names in `config`. Returns whether any address changed.
     pub(crate) async fn refresh(&mut self, config: &Config) -> bool {
         let mut changed = false;
-        for name in config
-            .groups
-            .iter()
-            .flat_map(|group| &group.key_server_names)
-        {
+        for name in config.groups.iter().flat_map(|group| &group.key_server_names) {
             match resolve_dns_name(name).await {
                 Ok(addresses) => {
                     self.failing.remove(name);
@@ -46,11 +42,8 @@ impl ResolvedNames {
     /// Returns `config` with the known addresses appended to each group's key servers.
     pub(crate) fn apply_to(&self, mut config: Config) -> Config {
         for group in &mut config.groups {
-            for address in group
-                .key_server_names
-                .iter()
-                .filter_map(|name| self.addresses.get(name))
-                .flatten()
+            for address in
+                group.key_server_names.iter().filter_map(|name| self.addresses.get(name)).flatten()
             {
                 if !group.key_servers.contains(address) {
                     group.key_servers.push(*address);
@@ -65,8 +58,5 @@ async fn resolve_dns_name(name: &str) -> std::io::Result<Vec<SocketAddr>> {
     let addresses = tokio::time::timeout(LOOKUP_TIMEOUT, tokio::net::lookup_host(name)).await??;
     let unicast = addresses.filter(|it| !it.ip().is_unspecified() && !it.ip().is_multicast());
     // Sort the addresses, because name servers rotate them.
-    Ok(BTreeSet::from_iter(unicast)
-        .into_iter()
-        .take(MAX_ADDRESSES_PER_NAME)
-        .collect())
+    Ok(BTreeSet::from_iter(unicast).into_iter().take(MAX_ADDRESSES_PER_NAME).collect())
 }

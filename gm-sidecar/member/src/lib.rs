@@ -45,18 +45,13 @@ pub const NODE_DIRECTORY: &str = "/run/getvpn/node";
 /// Builds a single-threaded tokio runtime. One thread is enough for the control plane and makes the
 /// order of events easier to reason about.
 pub fn build_runtime() -> std::io::Result<tokio::runtime::Runtime> {
-    tokio::runtime::Builder::new_current_thread()
-        .enable_all()
-        .build()
+    tokio::runtime::Builder::new_current_thread().enable_all().build()
 }
 
 /// Runs `work` on another thread, so that the event loop keeps serving IKE. That thread has this
 /// one's network namespace and capabilities.
 async fn run_blocking<T: Send + 'static>(work: impl FnOnce() -> T + Send + 'static) -> T {
-    match tokio::task::spawn_blocking(work)
-        .await
-        .map_err(tokio::task::JoinError::try_into_panic)
-    {
+    match tokio::task::spawn_blocking(work).await.map_err(tokio::task::JoinError::try_into_panic) {
         Ok(result) => result,
         Err(Ok(panic)) => std::panic::resume_unwind(panic),
         // The runtime is shutting down.
@@ -94,11 +89,7 @@ pub fn replace_file(path: &Path, content: &[u8]) -> std::io::Result<File> {
     runtime::entropy::fill(&mut random);
     let new = path.with_extension(hex::encode(random));
     let mut options = File::options();
-    let mut file = options
-        .write(true)
-        .create_new(true)
-        .mode(private_mode(0o600))
-        .open(&new)?;
+    let mut file = options.write(true).create_new(true).mode(private_mode(0o600)).open(&new)?;
     let result = file
         .write_all(content)
         .and_then(|()| file.sync_data())

@@ -116,9 +116,8 @@ fn encode_packet_metrics(scrape: &mut ScrapeEncoder<'_>, report: &Report) -> fmt
     // Export every drop reason, even if its count is zero. Otherwise the series would start at the
     // first drop, and `rate()` would miss that drop.
     let reasons = DropReason::ALL.iter().map(|reason| reason.label());
-    let drops = reasons
-        .chain(crate::kernel::nftables::drops::NETWORK_POLICY_REASONS)
-        .map(|reason| {
+    let drops =
+        reasons.chain(crate::kernel::nftables::drops::NETWORK_POLICY_REASONS).map(|reason| {
             let count = report.drops.get(reason).copied().unwrap_or(0);
             (vec![("reason", reason.to_owned())], count_to_f64(count))
         });
@@ -255,16 +254,10 @@ mod tests {
     fn a_scrape_shows_the_latest_report() {
         let latest = LatestReport::default();
         let registry = build_registry(latest.clone());
-        let mut report = Report {
-            ready: true,
-            ..Report::default()
-        };
+        let mut report = Report { ready: true, ..Report::default() };
         report.guard.exposed = true;
         report.drops.insert("unknown_spi".to_owned(), 3);
-        report.replay_windows = ReplayWindowReport {
-            kept: 5,
-            evicted: 1,
-        };
+        report.replay_windows = ReplayWindowReport { kept: 5, evicted: 1 };
         report.groups.push(GroupReport {
             group_id: 7,
             registered: true,

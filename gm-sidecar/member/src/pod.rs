@@ -114,10 +114,7 @@ pub enum PodError {
 
 impl PodError {
     fn with_path(path: &Path, cause: impl ToString) -> Self {
-        Self::File {
-            path: path.to_owned(),
-            cause: cause.to_string(),
-        }
+        Self::File { path: path.to_owned(), cause: cause.to_string() }
     }
 }
 
@@ -132,15 +129,10 @@ impl PodEnvironment {
         let required = |name| {
             optional(name).ok_or_else(|| PodError::Environment(name, "is not set".to_owned()))
         };
-        let interfaces: Vec<String> = required(pod_layout::INTERFACES)?
-            .split(',')
-            .map(str::to_owned)
-            .collect();
+        let interfaces: Vec<String> =
+            required(pod_layout::INTERFACES)?.split(',').map(str::to_owned).collect();
         // Validate the interface names, because they are interpolated into nftables rules.
-        if let Some(name) = interfaces
-            .iter()
-            .find(|it| check_interface("", it).is_err())
-        {
+        if let Some(name) = interfaces.iter().find(|it| check_interface("", it).is_err()) {
             let problem = format!("`{name}` is not a valid interface name");
             return Err(PodError::Environment(pod_layout::INTERFACES, problem));
         }
@@ -152,21 +144,13 @@ impl PodEnvironment {
                 return Err(PodError::Environment(pod_layout::FAILURE_MODE, problem));
             }
         };
-        let (name, namespace) = (
-            required(pod_layout::POD_NAME)?,
-            required(pod_layout::POD_NAMESPACE)?,
-        );
+        let (name, namespace) =
+            (required(pod_layout::POD_NAME)?, required(pod_layout::POD_NAMESPACE)?);
         let on_node = optional(pod_layout::POD_UID).map(|uid| NodeModePod {
-            pod: PodName {
-                namespace: namespace.clone(),
-                name: name.clone(),
-                uid,
-            },
-            addresses: (optional(pod_layout::POD_ADDRESSES)
-                .unwrap_or_default()
-                .split(','))
-            .filter_map(|address| address.parse().ok())
-            .collect(),
+            pod: PodName { namespace: namespace.clone(), name: name.clone(), uid },
+            addresses: (optional(pod_layout::POD_ADDRESSES).unwrap_or_default().split(','))
+                .filter_map(|address| address.parse().ok())
+                .collect(),
             limitations: optional(NODE_LIMITATIONS_ENV_VAR)
                 .and_then(|json| serde_json::from_str(&json).ok())
                 .unwrap_or_default(),
@@ -217,9 +201,8 @@ impl PodEnvironment {
 /// Returns a [`PodError`]. Even then, a fail-close pod's traffic stays blocked.
 pub async fn install_initial_firewall(pod_env: &PodEnvironment) -> Result<Rules, PodError> {
     // A member on a node reaches the operator through its agent.
-    let endpoint = (pod_env.on_node.is_none())
-        .then(|| read_endpoint(&pod_env.enrolment_dir))
-        .transpose();
+    let endpoint =
+        (pod_env.on_node.is_none()).then(|| read_endpoint(&pod_env.enrolment_dir)).transpose();
     let firewall = Firewall {
         operator: endpoint.as_ref().ok().copied().flatten(),
         is_pod: true,
@@ -235,9 +218,8 @@ pub async fn install_initial_firewall(pod_env: &PodEnvironment) -> Result<Rules,
     // A running pod that joins a group may use plaintext while it waits for keys. If firewall rules
     // already exist, its member is just restarting, and they show whether the pod has encrypted.
     let is_restart = SavedEnrolment::load(&pod_env.state_dir).is_some();
-    let found = (is_restart || pod_env.was_running)
-        .then(|| read_firewall_state(&firewall).ok())
-        .flatten();
+    let found =
+        (is_restart || pod_env.was_running).then(|| read_firewall_state(&firewall).ok()).flatten();
     let is_joining = pod_env.was_running && found == Some(FirewallState::Inactive);
     let is_inbound_only = found == Some(FirewallState::InboundOnly)
         || (is_joining && pod_env.joins_inbound_only && !is_restart);
@@ -303,20 +285,15 @@ pub async fn run(
     let mut enrolment = Enrolment::new(pod_env.clone(), operator, feed.clone(), latest.clone())?;
     let mut open_until = has_grace_period.then(|| runtime::clock::now() + PLAINTEXT_GRACE_PERIOD);
     let mut tasks = tokio::task::JoinSet::new();
-    tasks.spawn(mark_started_when_ready(
-        pod_env.state_dir.clone(),
-        latest.clone(),
-    ));
+    tasks.spawn(mark_started_when_ready(pod_env.state_dir.clone(), latest.clone()));
     match pod_env.on_node {
         Some(_) => tasks.spawn(heartbeat::send_while_running(latest.clone())),
-        None if pod_env.is_host => tasks.spawn(host_mode::finish_joining(
-            pod_env.state_dir.clone(),
-            feed.clone(),
-        )),
-        None => tasks.spawn(release::stop_when_requested(
-            pod_env.state_dir.clone(),
-            trigger.clone(),
-        )),
+        None if pod_env.is_host => {
+            tasks.spawn(host_mode::finish_joining(pod_env.state_dir.clone(), feed.clone()))
+        }
+        None => {
+            tasks.spawn(release::stop_when_requested(pod_env.state_dir.clone(), trigger.clone()))
+        }
     };
     let first = {
         let mut first = std::pin::pin!(enrolment.fetch_initial_config(saved));
@@ -349,10 +326,7 @@ pub async fn run(
     };
     options.open_until = open_until.or_else(|| is_inbound_only.then(runtime::clock::now));
     let (sender, updates) = tokio::sync::mpsc::channel(1);
-    let (stop, host_config) = (
-        trigger.clone(),
-        pod_env.is_host.then(|| first.config.clone()),
-    );
+    let (stop, host_config) = (trigger.clone(), pod_env.is_host.then(|| first.config.clone()));
     tasks.spawn(async move {
         enrolment.watch_config(host_config, sender).await;
         stop.request_shutdown();
@@ -363,12 +337,7 @@ pub async fn run(
     if pod_env.on_node.is_none() {
         tasks.spawn(feed.clone().skip_silent_endpoints());
     }
-    let inputs = RunnerInputs {
-        updates,
-        latest,
-        operator: Some(operator_address),
-        feed,
-    };
+    let inputs = RunnerInputs { updates, latest, operator: Some(operator_address), feed };
     let result = runner::run(first.config, rules, options, inputs, trigger, shutdown).await;
     tasks.shutdown().await;
     Ok(result?)
@@ -386,12 +355,8 @@ pub(crate) fn read_endpoint(directory: &Path) -> Result<SocketAddr, PodError> {
     let path = directory.join(pod_layout::ENDPOINT_FILE);
     let text = std::fs::read_to_string(&path).map_err(|error| PodError::with_path(&path, error))?;
     let text = text.trim().lines().next().unwrap_or_default();
-    let unusable = |_| {
-        PodError::with_path(
-            &path,
-            format!("`{text}` is not a valid IP address and port"),
-        )
-    };
+    let unusable =
+        |_| PodError::with_path(&path, format!("`{text}` is not a valid IP address and port"));
     text.parse().map_err(unusable)
 }
 

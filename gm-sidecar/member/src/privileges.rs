@@ -43,11 +43,7 @@ pub fn drop_unneeded_capabilities() -> Result<(), PrivilegeError> {
             Err(source) => return Err(failed_to("reduce the capability bounding set")(source)),
         }
     }
-    let sets = CapabilitySets {
-        effective: kept,
-        permitted: kept,
-        inheritable: kept,
-    };
+    let sets = CapabilitySets { effective: kept, permitted: kept, inheritable: kept };
     set_capabilities(None, sets).map_err(failed_to("drop capabilities"))?;
     for capability in kept.iter() {
         // Make the capability ambient, so that the `nft` child process inherits it even if the

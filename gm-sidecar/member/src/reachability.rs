@@ -127,11 +127,9 @@ fn open_socket(probe: &ReachabilityProbe) -> io::Result<Socket> {
             SocketAddr::V6(_) => Ipv6Addr::UNSPECIFIED.into(),
         };
         let port = probe.source_port;
-        socket
-            .bind(&SocketAddr::new(any, port).into())
-            .map_err(|error| {
-                io::Error::other(format!("cannot bind source port {port}: {error}"))
-            })?;
+        socket.bind(&SocketAddr::new(any, port).into()).map_err(|error| {
+            io::Error::other(format!("cannot bind source port {port}: {error}"))
+        })?;
     }
     Ok(socket)
 }
@@ -146,24 +144,14 @@ fn filter_by_interface(socket: &Socket, device: u32) -> io::Result<()> {
     };
     let load = |field| {
         let offset = libc::SKF_AD_OFF + field;
-        instruction(
-            libc::BPF_LD | libc::BPF_W | libc::BPF_ABS,
-            0,
-            0,
-            offset as u32,
-        )
+        instruction(libc::BPF_LD | libc::BPF_W | libc::BPF_ABS, 0, 0, offset as u32)
     };
     let jump_if_equal = libc::BPF_JMP | libc::BPF_JEQ | libc::BPF_K;
     socket.attach_filter(&[
         load(libc::SKF_AD_IFINDEX),
         instruction(jump_if_equal, 3, 0, device),
         load(libc::SKF_AD_MARK),
-        instruction(
-            libc::BPF_ALU | libc::BPF_AND | libc::BPF_K,
-            0,
-            0,
-            Mark::DECRYPTED.mask,
-        ),
+        instruction(libc::BPF_ALU | libc::BPF_AND | libc::BPF_K, 0, 0, Mark::DECRYPTED.mask),
         instruction(jump_if_equal, 0, 1, Mark::DECRYPTED.value),
         instruction(libc::BPF_RET | libc::BPF_K, 0, 0, u32::MAX),
         instruction(libc::BPF_RET | libc::BPF_K, 0, 0, 0),

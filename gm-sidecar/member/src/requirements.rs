@@ -48,10 +48,7 @@ pub enum Missing {
     #[error("the kernel lacks {0}; install its modules, or use another kernel")]
     KernelOptions(String),
     #[error("a member's rules do not work with {version} on this kernel: {source}")]
-    Rules {
-        version: String,
-        source: FirewallError,
-    },
+    Rules { version: String, source: FirewallError },
     #[error(transparent)]
     Nft(#[from] FirewallError),
 }
@@ -65,9 +62,7 @@ pub fn try_features(role: Role) -> Result<Vec<NodeLimitation>, Missing> {
             let _ = unshare(CloneFlags::CLONE_NEWNET);
             try_rules(role).map(|()| list_limitations(role))
         });
-        trial
-            .join()
-            .unwrap_or_else(|panic| std::panic::resume_unwind(panic))
+        trial.join().unwrap_or_else(|panic| std::panic::resume_unwind(panic))
     })
 }
 
@@ -120,10 +115,7 @@ fn render(rules: &Rules, family: TableFamily) -> String {
         let name = table.name(&rules.firewall.member);
         format!("table {name} {{\n{}}}\n", rules.render(table))
     };
-    tables
-        .filter(|table| rules.has(*table))
-        .map(declare)
-        .collect()
+    tables.filter(|table| rules.has(*table)).map(declare).collect()
 }
 
 /// Returns the rules of a member in `role` that encrypts, exempts a port and, if it has a feed,
@@ -149,10 +141,7 @@ fn build_sample(role: Role) -> Rules {
     };
     let rules = protected.into_iter().map(|network| KernelPolicyEntry {
         origin: RuleOrigin::Group(1),
-        treatment: FlowAction::Protect {
-            outbound: true,
-            inbound: true,
-        },
+        treatment: FlowAction::Protect { outbound: true, inbound: true },
         selector: within(network),
     });
     let plan = TrafficPlan {

@@ -199,11 +199,7 @@ impl Runner {
                 self.update_warnings().await;
                 drop(reply.send(self.build_status_report()));
             }
-            Command::Reregister {
-                group_id,
-                fresh,
-                reply,
-            } => {
+            Command::Reregister { group_id, fresh, reply } => {
                 let now = clock::now();
                 let mut count = 0;
                 for membership in self.member.memberships_mut() {
@@ -250,8 +246,7 @@ impl Runner {
         while let Some(transmit) = self.member.poll_transmit() {
             sent = true;
             if let Err(error) = self.ike.send(&transmit).await {
-                self.event_log
-                    .record_send_failure(clock::now(), transmit.remote, &error);
+                self.event_log.record_send_failure(clock::now(), transmit.remote, &error);
             }
         }
         sent || self.member.poll_connect().is_some()
@@ -267,8 +262,7 @@ impl Runner {
         };
         match source {
             Ok(address) => {
-                self.ike
-                    .set_source_address(from.map(|_| address), key_server);
+                self.ike.set_source_address(from.map(|_| address), key_server);
                 let local = SocketAddr::new(address, local_port);
                 membership.connect_to_key_server(now, local, key_server, &mut entropy::fill);
             }
@@ -288,12 +282,7 @@ impl Runner {
     /// installed without delay, because other members may already use them.
     fn schedule_policy_update(&mut self) {
         let now = clock::now();
-        if self
-            .kernel
-            .desired_rules()
-            .plan
-            .can_delay_switch_to(&self.build_traffic_plan())
-        {
+        if self.kernel.desired_rules().plan.can_delay_switch_to(&self.build_traffic_plan()) {
             self.install_data_plane();
             self.enforce_at = Some(now + KERNEL_UPDATE_BATCH_DELAY);
         } else {
@@ -309,10 +298,7 @@ impl Runner {
     }
 
     fn build_traffic_plan(&self) -> TrafficPlan {
-        let (mut plan, rules) = (
-            self.member.build_traffic_plan(),
-            self.kernel.desired_rules(),
-        );
+        let (mut plan, rules) = (self.member.build_traffic_plan(), self.kernel.desired_rules());
         plan.add_presets(&self.config.presets, &rules.firewall.uplinks.subnets);
         plan
     }
@@ -338,16 +324,8 @@ impl Runner {
     async fn apply_policy_and_keys(&mut self) {
         let (plan, rekey_groups) = (self.prepare_policy(), self.join_rekey_groups());
         // The data path must be able to encrypt a flow for as long as routes lead it there.
-        let loosens = self
-            .kernel
-            .desired_rules()
-            .plan
-            .may_downgrade_to_plaintext(&plan);
-        self.drain_ticks = if loosens && !plan.closed {
-            TUN_DRAIN_TICKS
-        } else {
-            0
-        };
+        let loosens = self.kernel.desired_rules().plan.may_downgrade_to_plaintext(&plan);
+        self.drain_ticks = if loosens && !plan.closed { TUN_DRAIN_TICKS } else { 0 };
         if !loosens {
             self.install_data_plane();
         }
@@ -361,22 +339,16 @@ impl Runner {
             self.install_data_plane();
         }
         self.multicast.set_policy(&plan);
-        self.multicast
-            .sync_memberships(self.kernel.redirects_inbound());
+        self.multicast.sync_memberships(self.kernel.redirects_inbound());
         if self.kernel.status().applied.is_some() {
-            self.feed
-                .finish_policy(&plan, self.data_path.tun_mtu().into());
+            self.feed.finish_policy(&plan, self.data_path.tun_mtu().into());
         } else {
             self.enforce_at = Some(clock::now() + KERNEL_UPDATE_BATCH_DELAY);
         }
         self.update_links();
         self.block_readiness_if("keys", "no keys for group", |group| !group.has_keys());
         let waiting = "waiting until running members switch to the new keys of group";
-        self.block_readiness_if(
-            "activation",
-            waiting,
-            Membership::is_awaiting_key_activation,
-        );
+        self.block_readiness_if("activation", waiting, Membership::is_awaiting_key_activation);
         // Report not ready if the member was excluded from a group. The member may still hold
         // unexpired keys, but its peers no longer use them.
         self.block_readiness_if("membership", "excluded from group", Membership::is_excluded);
@@ -409,8 +381,7 @@ impl Runner {
         if affected.is_empty() {
             self.health.unblock_readiness(blocker);
         } else {
-            self.health
-                .block_readiness(blocker, format!("{reason} {}", affected.join(", ")));
+            self.health.block_readiness(blocker, format!("{reason} {}", affected.join(", ")));
         }
     }
 
@@ -420,14 +391,10 @@ impl Runner {
         let desired = memberships.filter_map(|membership| {
             let group = self.config.group(membership.group_id());
             let sources = group.map(|group| group.rekey_sources.clone());
-            Some((
-                membership.rekey_multicast_address()?,
-                sources.unwrap_or_default(),
-            ))
+            Some((membership.rekey_multicast_address()?, sources.unwrap_or_default()))
         });
         let groups = RekeyMulticastGroup::merge(desired);
-        self.ike
-            .set_rekey_multicast_groups(&groups, &self.interfaces);
+        self.ike.set_rekey_multicast_groups(&groups, &self.interfaces);
         groups.iter().map(|group| group.address).collect()
     }
 

@@ -112,9 +112,7 @@ fn secret_files(config: &Config) -> Vec<PathBuf> {
 /// returns the contents of a file in `/proc/net`.
 fn find_port_conflicts(config: &Config, read_table: impl Fn(&str) -> String) -> Vec<String> {
     let taken = |names: [&str; 2], port: u16, state: Option<&str>| {
-        names
-            .iter()
-            .any(|name| has_socket_on_port(&read_table(name), port, state))
+        names.iter().any(|name| has_socket_on_port(&read_table(name), port, state))
     };
     let mut found = Vec::new();
     let mut needed = vec![config.ike.port, NAT_TRAVERSAL_PORT];
@@ -183,10 +181,7 @@ groups:
             collect_warnings(config).join("\n")
         };
         let output = warnings(0o644, &config);
-        assert!(
-            output.contains(&format!("chmod 600 {}", key.display())),
-            "{output}"
-        );
+        assert!(output.contains(&format!("chmod 600 {}", key.display())), "{output}");
         assert!(output.contains("localInterface: not set"), "{output}");
         config.local_interface = Some("eth1".to_owned());
         assert_eq!(warnings(0o600, &config), "");

@@ -32,11 +32,7 @@ pub(super) fn join(arguments: &JoinArguments) -> Result<(), ExitError> {
     };
     let token = host::parse_token(&text.map_err(to_preflight_error)?)?;
     check::require_net_admin().map_err(to_preflight_error)?;
-    let role = if token.is_gateway {
-        Role::Gateway
-    } else {
-        Role::Host
-    };
+    let role = if token.is_gateway { Role::Gateway } else { Role::Host };
     let limitations = requirements::try_features(role).map_err(to_preflight_error)?;
     if limitations.contains(&NodeLimitation::NoConnectionListing) {
         runtime::print_error!(

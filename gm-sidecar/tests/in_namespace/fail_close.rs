@@ -49,9 +49,7 @@ fn failed_first_start_installs_fallback_rules() {
         ("gvt-first-field", "groupID: 7", "groupId: 7"),
     ] {
         let (namespace, member) = set_up_with_config(name, &CONFIG.replace(right, wrong));
-        wait_until("the neighbour to be reachable", || {
-            namespace.reaches_neighbour()
-        });
+        wait_until("the neighbour to be reachable", || namespace.reaches_neighbour());
         start_expecting_failure(&namespace, &member);
         assert!(!namespace.reaches_neighbour(), "{wrong}");
         let rules = rules(&namespace, &member);
@@ -77,9 +75,7 @@ fn failed_first_start_on_terminal_installs_no_rules() {
         ("gvt-typed-key", "psk.key", "none.key"),
     ] {
         let (namespace, member) = set_up_with_config(name, &CONFIG.replace(right, wrong));
-        wait_until("the neighbour to be reachable", || {
-            namespace.reaches_neighbour()
-        });
+        wait_until("the neighbour to be reachable", || namespace.reaches_neighbour());
         let failed = member.run_at_terminal(&namespace, "run");
         assert_eq!(failed.status.code(), Some(2), "{failed:?}");
         let text = String::from_utf8_lossy(&failed.stderr);
@@ -142,15 +138,9 @@ fn cleanup_fails_while_member_is_running() {
     let failed = member.run(&namespace, "cleanup");
     assert_eq!(failed.status.code(), Some(1), "{failed:?}");
     let text = String::from_utf8_lossy(&failed.stderr).into_owned();
-    let expected = format!(
-        "process {} is listening on {}",
-        process.id(),
-        member.socket().display()
-    );
-    assert!(
-        text.contains(&expected) && text.contains("Stop the member first"),
-        "{text}"
-    );
+    let expected =
+        format!("process {} is listening on {}", process.id(), member.socket().display());
+    assert!(text.contains(&expected) && text.contains("Stop the member first"), "{text}");
     assert!(has_firewall_table(&namespace, &member));
     assert!(member.status(&namespace).contains("not ready"));
     process.kill().expect("kill -9");

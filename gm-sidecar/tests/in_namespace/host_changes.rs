@@ -53,9 +53,7 @@ fn exits_and_fails_closed_when_tun_device_is_deleted() {
 #[ignore = "needs root"]
 fn first_start_without_nft_fails_closed_with_routes() {
     let (namespace, member) = set_up("gvt-no-nft");
-    wait_until("the neighbour to be reachable", || {
-        namespace.reaches_neighbour()
-    });
+    wait_until("the neighbour to be reachable", || namespace.reaches_neighbour());
     let failed = member.run_without_nft(&namespace);
     assert_eq!(failed.status.code(), Some(2), "{failed:?}");
     assert!(!has_firewall_table(&namespace, &member));
@@ -70,10 +68,7 @@ fn idle_member_does_not_run_nft() {
     let (namespace, member) = set_up("gvt-idle");
     let directory = tempfile::tempdir().expect("temporary directory");
     let (program, calls) = (directory.path().join("nft"), directory.path().join("calls"));
-    let script = format!(
-        "#!/bin/sh\necho >> {}\nexec /usr/sbin/nft \"$@\"\n",
-        calls.display()
-    );
+    let script = format!("#!/bin/sh\necho >> {}\nexec /usr/sbin/nft \"$@\"\n", calls.display());
     std::fs::write(&program, script).expect("temporary file");
     std::fs::set_permissions(&program, PermissionsExt::from_mode(0o755)).expect("our file");
     let system_path = std::env::var("PATH").expect("a search path");
@@ -106,10 +101,6 @@ fn read_firewall_drops() -> io::Result<f64> {
     let mut stream = TcpStream::connect(("127.0.0.1", crds::pod::METRICS_PORT))?;
     stream.write_all(b"GET /metrics HTTP/1.0\r\n\r\n")?;
     let metrics = io::read_to_string(stream)?;
-    let samples = metrics
-        .lines()
-        .filter(|it| it.contains("guard_drops_total{"));
-    Ok(samples
-        .filter_map(|it| it.rsplit_once(' ')?.1.parse::<f64>().ok())
-        .sum())
+    let samples = metrics.lines().filter(|it| it.contains("guard_drops_total{"));
+    Ok(samples.filter_map(|it| it.rsplit_once(' ')?.1.parse::<f64>().ok()).sum())
 }

@@ -18,10 +18,8 @@ fn registers_from_local_interface_once_it_has_an_address() {
     let back = ["ip", "route", "add", "10.98.0.1/32", "via", "10.99.0.2"];
     let added = namespace.neighbour_command(&back).status();
     assert!(added.expect("ip").success());
-    let config = CONFIG.replace(
-        "interfaces: [eth0]",
-        "interfaces: [eth0, wan0]\nlocalInterface: wan0",
-    );
+    let config =
+        CONFIG.replace("interfaces: [eth0]", "interfaces: [eth0, wan0]\nlocalInterface: wan0");
     let member = Member::new("gvt-local", &config);
     let _process = member.start(&namespace);
     wait_until("the member to report the missing address", || {

@@ -49,9 +49,7 @@ fn has_firewall_table(namespace: &Namespace, member: &Member) -> bool {
 fn firewall_is_active_from_start_and_survives_kill() {
     let (namespace, member) = set_up("gvt-survive");
     // The first packet may be lost while the veth link comes up.
-    wait_until("the neighbour to be reachable", || {
-        namespace.reaches_neighbour()
-    });
+    wait_until("the neighbour to be reachable", || namespace.reaches_neighbour());
     let mut process = member.start(&namespace);
     wait_until("the member to listen", || member.socket().exists());
     assert!(has_firewall_table(&namespace, &member));
@@ -59,10 +57,7 @@ fn firewall_is_active_from_start_and_survives_kill() {
 
     process.kill().expect("kill -9");
     process.wait().expect("wait for exit");
-    assert!(
-        has_firewall_table(&namespace, &member),
-        "the rules outlive the process"
-    );
+    assert!(has_firewall_table(&namespace, &member), "the rules outlive the process");
     assert!(!namespace.reaches_neighbour());
 
     let services = format!("{}_services", member.table());
@@ -120,15 +115,11 @@ fn restores_removed_firewall_rules() {
     let mut process = member.start(&namespace);
     wait_until("the member to listen", || member.socket().exists());
     assert!(namespace.succeeds(&["nft", "delete", "table", "inet", &member.table()]));
-    wait_until("the rules to come back", || {
-        has_firewall_table(&namespace, &member)
-    });
+    wait_until("the rules to come back", || has_firewall_table(&namespace, &member));
     // A flushed table must be restored just like a deleted table.
     assert!(namespace.succeeds(&["nft", "flush", "table", "inet", &member.table()]));
     wait_until("the emptied rules to come back", || {
-        namespace
-            .output(&["nft", "list", "table", "inet", &member.table()])
-            .contains("meta mark")
+        namespace.output(&["nft", "list", "table", "inet", &member.table()]).contains("meta mark")
     });
     process.kill().expect("kill -9");
     process.wait().expect("wait for exit");
@@ -210,16 +201,10 @@ fn check_lists_other_tunnel_and_fail_close_drops_its_traffic() {
         String::from_utf8_lossy(&checked.stdout).into_owned()
     };
     assert!(!check().contains("other tunnels"));
-    assert_eq!(
-        member.run_with_closed_stdout(&namespace, "check").code(),
-        Some(0)
-    );
+    assert_eq!(member.run_with_closed_stdout(&namespace, "check").code(), Some(0));
     assert!(namespace.succeeds(&["ip", "tuntap", "add", "dev", "vpn0", "mode", "tun"]));
     let text = check();
-    assert!(
-        text.contains("other tunnels on this host: vpn0 (tun);"),
-        "{text}"
-    );
+    assert!(text.contains("other tunnels on this host: vpn0 (tun);"), "{text}");
 
     let _process = member.start(&namespace);
     wait_until("the member to listen", || member.socket().exists());

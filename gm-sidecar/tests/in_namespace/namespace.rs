@@ -22,17 +22,12 @@ pub(crate) struct Namespace {
 
 impl Namespace {
     pub(crate) fn new(name: &str) -> Self {
-        let namespace = Self {
-            name: name.to_owned(),
-            neighbour: format!("{name}-n"),
-        };
+        let namespace = Self { name: name.to_owned(), neighbour: format!("{name}-n") };
         namespace.delete();
         let (own, other) = (namespace.name.as_str(), namespace.neighbour.as_str());
         ip(&["netns", "add", own]);
         ip(&["netns", "add", other]);
-        let veth = [
-            "link", "add", "eth0", "netns", own, "type", "veth", "peer", "name", "eth0",
-        ];
+        let veth = ["link", "add", "eth0", "netns", own, "type", "veth", "peer", "name", "eth0"];
         ip(&[&veth[..], &["netns", other]].concat());
         for (namespace, address) in [(own, "10.99.0.2/24"), (other, "10.99.0.1/24")] {
             ip(&["-n", namespace, "address", "add", address, "dev", "eth0"]);
@@ -49,20 +44,12 @@ impl Namespace {
     }
 
     pub(crate) fn output(&self, arguments: &[&str]) -> String {
-        let output = self
-            .command(arguments[0])
-            .args(&arguments[1..])
-            .output()
-            .expect("ip");
+        let output = self.command(arguments[0]).args(&arguments[1..]).output().expect("ip");
         String::from_utf8_lossy(&output.stdout).into_owned()
     }
 
     pub(crate) fn succeeds(&self, arguments: &[&str]) -> bool {
-        let output = self
-            .command(arguments[0])
-            .args(&arguments[1..])
-            .output()
-            .expect("ip");
+        let output = self.command(arguments[0]).args(&arguments[1..]).output().expect("ip");
         output.status.success()
     }
 
@@ -79,9 +66,7 @@ impl Namespace {
     /// Builds a command that runs in the neighbour's namespace.
     pub(crate) fn neighbour_command(&self, arguments: &[&str]) -> Command {
         let mut command = Command::new("ip");
-        command
-            .args(["netns", "exec", &self.neighbour])
-            .args(arguments);
+        command.args(["netns", "exec", &self.neighbour]).args(arguments);
         command
     }
 
@@ -114,18 +99,13 @@ impl Namespace {
         let output = file.reopen().expect("temporary file");
         let mut command = self.command("nft");
         command.args(["monitor", "trace"]).stdout(output);
-        Trace {
-            _monitor: ChildGuard(command.spawn().expect("nft")),
-            file,
-        }
+        Trace { _monitor: ChildGuard(command.spawn().expect("nft")), file }
     }
 
     fn delete(&self) {
         for name in [&self.name, &self.neighbour] {
-            let _ = Command::new("ip")
-                .args(["netns", "delete", name])
-                .stderr(Stdio::null())
-                .status();
+            let _ =
+                Command::new("ip").args(["netns", "delete", name]).stderr(Stdio::null()).status();
         }
     }
 }
@@ -185,10 +165,7 @@ pub(crate) struct Member {
 impl Member {
     pub(crate) fn new(name: &str, config: &str) -> Self {
         let directory = tempfile::tempdir().expect("temporary directory");
-        let member = Self {
-            name: name.to_owned(),
-            directory,
-        };
+        let member = Self { name: name.to_owned(), directory };
         let socket = member.socket().display().to_string();
         let config = config.replace("NAME", name).replace("SOCKET", &socket);
         std::fs::write(member.path("member.yaml"), config).expect("temporary file");
@@ -235,9 +212,7 @@ impl Member {
 
     /// Runs a `gm-sidecar` subcommand to completion.
     pub(crate) fn run(&self, namespace: &Namespace, command: &str) -> Output {
-        self.command(namespace, command)
-            .output()
-            .expect("the program")
+        self.command(namespace, command).output().expect("the program")
     }
 
     /// Runs a subcommand with a pseudo-terminal as stdin.
@@ -283,10 +258,7 @@ impl Member {
     pub(crate) fn report(&self, namespace: &Namespace) -> serde_json::Value {
         let mut report = serde_json::Value::Null;
         wait_until("the member's status", || {
-            let output = self
-                .command(namespace, "status")
-                .args(["-o", "json"])
-                .output();
+            let output = self.command(namespace, "status").args(["-o", "json"]).output();
             report =
                 serde_json::from_slice(&output.expect("the program").stdout).unwrap_or_default();
             report.is_object()
@@ -303,9 +275,7 @@ impl Member {
 
     pub(crate) fn command(&self, namespace: &Namespace, command: &str) -> Command {
         let mut started = namespace.command(env!("CARGO_BIN_EXE_gm-sidecar"));
-        started
-            .args([command, "--config"])
-            .arg(self.path("member.yaml"));
+        started.args([command, "--config"]).arg(self.path("member.yaml"));
         started
     }
 

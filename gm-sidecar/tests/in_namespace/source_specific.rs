@@ -16,12 +16,7 @@ use super::{TIMEOUT, set_up};
 type FamilyCase = (&'static str, &'static str, &'static str, [&'static str; 3]);
 
 const FAMILIES: [FamilyCase; 2] = [
-    (
-        "239.192.0.1",
-        "10.99.0.1",
-        "10.99.0.3",
-        ["igmp.record_type", "igmp.maddr", "igmp.saddr"],
-    ),
+    ("239.192.0.1", "10.99.0.1", "10.99.0.3", ["igmp.record_type", "igmp.maddr", "igmp.saddr"]),
     (
         "ff0e::47",
         "fd99::1",
@@ -71,8 +66,7 @@ fn joins_source_specific_group_and_ignores_other_senders() {
             });
             let output = command.stderr(Stdio::null()).output().expect("tshark");
             let text = String::from_utf8_lossy(&output.stdout).into_owned();
-            text.lines()
-                .any(|line| has_source_specific_join(line, group, key_server))
+            text.lines().any(|line| has_source_specific_join(line, group, key_server))
         };
         let first_source = namespace.run_inside(|| {
             let runtime = tokio::runtime::Builder::new_current_thread()
@@ -99,10 +93,8 @@ fn joins_source_specific_group_and_ignores_other_senders() {
 /// Returns whether a membership report joins `group` for `source` only. The report may have other
 /// records, because the kernel batches them.
 fn has_source_specific_join(report: &str, group: &str, source: &str) -> bool {
-    let fields: Vec<Vec<&str>> = report
-        .split('\t')
-        .map(|field| field.split(',').collect())
-        .collect();
+    let fields: Vec<Vec<&str>> =
+        report.split('\t').map(|field| field.split(',').collect()).collect();
     let [kinds, groups, sources] = fields.as_slice() else {
         return false;
     };

@@ -19,10 +19,7 @@ fn traces_registration_and_exporter_thread_has_no_extra_capabilities() {
     let process = member.start_with_env(&namespace, &variables);
     let failed = collector.wait_for_span("registration", "failed");
     assert_eq!(span_attribute(&failed, "getvpn.group_id"), "7");
-    assert_eq!(
-        span_attribute(&failed, "getvpn.key_server"),
-        "10.98.0.1:848"
-    );
+    assert_eq!(span_attribute(&failed, "getvpn.key_server"), "10.98.0.1:848");
     assert!(collector.services.contains("getvpn-gm-sidecar"));
 
     let mut names = BTreeSet::new();

@@ -49,11 +49,7 @@ pub enum AuditEvent {
     EvictionReapplied { group: String, identity: String },
     /// A member's pseudotime (the anti-replay clock) is ahead of the key server's pseudotime. A
     /// rekey will resynchronise all members.
-    MemberAhead {
-        group: String,
-        registration_id: u64,
-        ahead: Duration,
-    },
+    MemberAhead { group: String, registration_id: u64, ahead: Duration },
     /// A registration was denied.
     RegistrationDenied {
         /// Name of the group, or the requested group ID if the group does not exist.
@@ -63,10 +59,7 @@ pub enum AuditEvent {
         cause: RejectionCause,
     },
     /// A plain IKEv2 peer authenticated without joining a group.
-    Authenticated {
-        identity: String,
-        remote: SocketAddr,
-    },
+    Authenticated { identity: String, remote: SocketAddr },
     /// An IKEv2 message was rejected before group authorisation.
     Rejected {
         /// Source address of the message. Not authenticated.
@@ -102,10 +95,7 @@ pub enum AuditEvent {
         remote: SocketAddr,
     },
     /// Members were removed from the group because they left or stopped acknowledging rekeys.
-    Removed {
-        group: String,
-        registration_ids: Vec<u64>,
-    },
+    Removed { group: String, registration_ids: Vec<u64> },
     /// A rekey was committed and is being sent to the members.
     Rekeyed {
         group: String,
@@ -118,11 +108,7 @@ pub enum AuditEvent {
         evicted: Vec<String>,
     },
     /// A member acknowledged a rekey.
-    Acknowledged {
-        group: String,
-        registration_id: u64,
-        message_id: u32,
-    },
+    Acknowledged { group: String, registration_id: u64, message_id: u32 },
     /// Delivery of a rekey has finished.
     Delivered {
         group: String,
@@ -135,17 +121,10 @@ pub enum AuditEvent {
         sent_by_self: bool,
     },
     /// Building a rekey failed and will be retried.
-    PlanFailed {
-        group: String,
-        error: crate::error::PlanError,
-    },
+    PlanFailed { group: String, error: crate::error::PlanError },
     /// A group needs a signing key. The caller must generate the key and pass it to
     /// [`KeyServer::handle_generated_signing_key`](crate::server::KeyServer::handle_generated_signing_key).
-    SigningKeyNeeded {
-        group_id: u32,
-        group: String,
-        algorithm: crds::policy::SignatureAlgorithm,
-    },
+    SigningKeyNeeded { group_id: u32, group: String, algorithm: crds::policy::SignatureAlgorithm },
 }
 
 /// The reason for rejecting a registration.

@@ -57,16 +57,9 @@ impl Election {
     /// Keeps the keys if every possible majority has a witness that supports the candidate, or if
     /// a witness handed over to it. Returns `None` while a missing vote could change the result.
     pub fn verdict(&self, candidate: &Candidate) -> Option<Verdict> {
-        let supports = |id: &u64| {
-            self.vote(candidate, *id)
-                .map(|it| it.granted && it.is_witness)
-        };
+        let supports = |id: &u64| self.vote(candidate, *id).map(|it| it.granted && it.is_witness);
         let overlaps_every_majority = |voters: &BTreeSet<u64>| {
-            2 * voters
-                .iter()
-                .filter(|id| supports(id) == Some(true))
-                .count()
-                >= voters.len()
+            2 * voters.iter().filter(|id| supports(id) == Some(true)).count() >= voters.len()
         };
         let was_handed_over = self.transfer.is_some_and(|(from, term)| {
             term.checked_add(1) == Some(candidate.term) && supports(&from) == Some(true)
@@ -75,9 +68,7 @@ impl Election {
             return Some(Verdict::KeepKeys);
         }
         let mut voters = candidate.voters.iter().flatten();
-        voters
-            .all(|id| supports(id).is_some())
-            .then_some(Verdict::ReplaceKeys)
+        voters.all(|id| supports(id).is_some()).then_some(Verdict::ReplaceKeys)
     }
 
     /// Returns whether the candidate should not win with the votes so far. It would have to replace
@@ -109,10 +100,7 @@ impl Election {
 
     fn vote(&self, candidate: &Candidate, voter: u64) -> Option<Vote> {
         if voter == candidate.id {
-            return Some(Vote {
-                granted: true,
-                is_witness: candidate.is_witness,
-            });
+            return Some(Vote { granted: true, is_witness: candidate.is_witness });
         }
         let vote = self.votes.get(&voter).copied();
         vote.filter(|_| self.term == candidate.term)
@@ -164,20 +152,14 @@ mod tests {
     use super::Verdict::{KeepKeys, ReplaceKeys};
     use super::*;
 
-    const WITNESS: Vote = Vote {
-        granted: true,
-        is_witness: true,
-    };
+    const WITNESS: Vote = Vote { granted: true, is_witness: true };
 
     fn candidate(is_witness: bool, voters: &[&[u64]]) -> Candidate {
         Candidate {
             id: 0,
             term: 5,
             is_witness,
-            voters: voters
-                .iter()
-                .map(|it| it.iter().copied().collect())
-                .collect(),
+            voters: voters.iter().map(|it| it.iter().copied().collect()).collect(),
         }
     }
 
@@ -190,19 +172,13 @@ mod tests {
                     election.record_vote(
                         5,
                         id,
-                        Vote {
-                            granted: true,
-                            is_witness: witnesses >> id & 1 == 1,
-                        },
+                        Vote { granted: true, is_witness: witnesses >> id & 1 == 1 },
                     );
                 }
                 let mut majorities =
                     (0..1_u32 << size).filter(|it| 2 * u64::from(it.count_ones()) > size);
-                let expected = if majorities.all(|it| it & witnesses != 0) {
-                    KeepKeys
-                } else {
-                    ReplaceKeys
-                };
+                let expected =
+                    if majorities.all(|it| it & witnesses != 0) { KeepKeys } else { ReplaceKeys };
                 assert_eq!(
                     election.verdict(&candidate(witnesses & 1 == 1, &[&Vec::from_iter(0..size)])),
                     Some(expected)
@@ -213,10 +189,7 @@ mod tests {
 
     #[test]
     fn a_candidate_waits_only_while_a_later_election_could_keep_the_keys() {
-        let restarted = Vote {
-            is_witness: false,
-            ..WITNESS
-        };
+        let restarted = Vote { is_witness: false, ..WITNESS };
         for (is_witness, votes, expected) in [
             (true, &[WITNESS][..], false),
             (true, &[restarted], true),
@@ -240,14 +213,7 @@ mod tests {
         let (mut election, candidate) = (Election::default(), candidate(true, &[&[0, 1, 2]]));
         election.record_vote(4, 1, WITNESS);
         assert_eq!(election.verdict(&candidate), None);
-        election.record_vote(
-            5,
-            2,
-            Vote {
-                granted: false,
-                ..WITNESS
-            },
-        );
+        election.record_vote(5, 2, Vote { granted: false, ..WITNESS });
         election.record_vote(4, 1, WITNESS);
         assert_eq!(election.verdict(&candidate), None);
         election.record_vote(5, 1, Vote::default());
@@ -258,19 +224,10 @@ mod tests {
     fn a_leader_that_regains_its_quorum_decides_only_when_a_majority_follows_it() {
         let (mut election, leader) = (Election::default(), candidate(true, &[&[0, 1, 2]]));
         assert_eq!(election.confirmation(&leader), None);
-        for (granted, is_witness, expected) in [
-            (false, true, None),
-            (true, false, Some(ReplaceKeys)),
-            (true, true, Some(KeepKeys)),
-        ] {
-            election.record_vote(
-                5,
-                1,
-                Vote {
-                    granted,
-                    is_witness,
-                },
-            );
+        for (granted, is_witness, expected) in
+            [(false, true, None), (true, false, Some(ReplaceKeys)), (true, true, Some(KeepKeys))]
+        {
+            election.record_vote(5, 1, Vote { granted, is_witness });
             assert_eq!(election.confirmation(&leader), expected);
         }
         let changing = candidate(true, &[&[0, 1, 2], &[0, 3, 4]]);
@@ -279,10 +236,8 @@ mod tests {
 
     #[test]
     fn a_membership_change_needs_witnesses_in_both_sets() {
-        let (mut election, candidate) = (
-            Election::default(),
-            candidate(true, &[&[0, 1, 2], &[0, 3, 4]]),
-        );
+        let (mut election, candidate) =
+            (Election::default(), candidate(true, &[&[0, 1, 2], &[0, 3, 4]]));
         election.record_vote(5, 1, WITNESS);
         assert_eq!(election.verdict(&candidate), None);
         election.record_vote(5, 3, WITNESS);
@@ -296,14 +251,7 @@ mod tests {
         {
             let mut election = Election::default();
             election.record_transfer(1, term);
-            election.record_vote(
-                5,
-                1,
-                Vote {
-                    is_witness,
-                    ..WITNESS
-                },
-            );
+            election.record_vote(5, 1, Vote { is_witness, ..WITNESS });
             assert_eq!(election.verdict(&candidate(false, &[&[0, 1, 2]])), expected);
         }
     }

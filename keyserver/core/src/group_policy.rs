@@ -43,11 +43,7 @@ pub fn current_and_staged_keys(
         let current = chain.active_key(time).map(|key| key.number);
         for key in chain.keys() {
             if Some(key.number) == current || (key.activates > time && key.retired.is_none()) {
-                keys.push(TrafficKeyEntry {
-                    association,
-                    family,
-                    key,
-                });
+                keys.push(TrafficKeyEntry { association, family, key });
             }
         }
     }
@@ -76,9 +72,7 @@ pub fn build_data_sa_policy(entry: &TrafficKeyEntry<'_>, time: LogTime) -> SaPol
     let (source, destination) = wire_policy::build_traffic_selectors(policy, entry.family);
     let transforms = wire_policy::build_data_sa_transforms(policy.encryption).to_vec();
     let mut data = DataSaPolicy::new_esp(entry.key.spi.into(), source, destination, transforms);
-    data.lifetime_seconds = Some(ceil_lifetime_seconds(
-        entry.key.expires_at().millis_since(time),
-    ));
+    data.lifetime_seconds = Some(ceil_lifetime_seconds(entry.key.expires_at().millis_since(time)));
     data.activation_delay_ms = Some(saturate_to_u32(entry.key.activates.millis_since(time)));
     data.association = Some(entry.association.number);
     data.pseudotime_window_ms = match policy.anti_replay {
@@ -125,18 +119,10 @@ pub fn build_rekey_sa_policy(
     let mut transforms = rekey_transforms().to_vec();
     transforms.extend(signature.map(Transform::new_rekey_signature_authentication));
     let (address, port) = rekey_destination(group);
-    let source = if address.is_ipv4() {
-        AddressRange::ANY_V4
-    } else {
-        AddressRange::ANY_V6
-    };
+    let source = if address.is_ipv4() { AddressRange::ANY_V4 } else { AddressRange::ANY_V6 };
     SaPolicy::Rekey(RekeySaPolicy {
         spi: sa.spi.into(),
-        source: TrafficSelector {
-            protocol: IPPROTO_UDP,
-            ports: PortRange::ANY,
-            addresses: source,
-        },
+        source: TrafficSelector { protocol: IPPROTO_UDP, ports: PortRange::ANY, addresses: source },
         destination: TrafficSelector {
             protocol: IPPROTO_UDP,
             ports: PortRange::from_port(port),
@@ -177,19 +163,15 @@ pub fn build_group_wide_policy(params: &GroupWideParams<'_>) -> GroupWidePolicy 
     GroupWidePolicy {
         activation_delay_seconds: Some(ceil_seconds_u16(policy.activation_delay_ms)),
         deactivation_delay_seconds: Some(ceil_seconds_u16(params.deactivation_delay_ms)),
-        sender_id_bits: params
-            .assigns_sender_ids
-            .then(|| u16::from(policy.sender_id_bits)),
+        sender_id_bits: params.assigns_sender_ids.then(|| u16::from(policy.sender_id_bits)),
         pseudotime_ms: Some(params.pseudotime_ms),
         access_list: params
             .include_access_list
             .then(|| wire_policy::build_access_list(policy, params.associations)),
-        direction: params
-            .include_access_list
-            .then_some(match policy.direction {
-                policy::Direction::Both => Direction::Both,
-                policy::Direction::ReceiveOnly => Direction::ReceiveOnly,
-            }),
+        direction: params.include_access_list.then_some(match policy.direction {
+            policy::Direction::Both => Direction::Both,
+            policy::Direction::ReceiveOnly => Direction::ReceiveOnly,
+        }),
         policy_revision: Some(params.revision),
         next_auth_key: params.next_signing_key.map(<[u8]>::to_vec),
         rekey_span_seconds: Some(ceil_seconds_u16(span_ms)),
@@ -202,10 +184,7 @@ pub fn build_gsa_payload(
     policies: Vec<SaPolicy>,
     group_wide: GroupWidePolicy,
 ) -> GroupSecurityAssociation {
-    GroupSecurityAssociation {
-        policies,
-        group_wide: Some(group_wide),
-    }
+    GroupSecurityAssociation { policies, group_wide: Some(group_wide) }
 }
 
 /// Converts a lifetime to whole seconds. Rounds up so that the SA does not expire early on the
@@ -231,15 +210,10 @@ mod tests {
 
     #[test]
     fn the_key_wrap_key_is_not_shorter_than_any_cipher_key_of_a_group() {
-        let ciphers = [
-            EspEncryption::Aes256Gcm,
-            EspEncryption::Aes128Gcm,
-            EspEncryption::ChaCha20Poly1305,
-        ];
-        let mut transforms: Vec<Transform> = ciphers
-            .into_iter()
-            .flat_map(wire_policy::build_data_sa_transforms)
-            .collect();
+        let ciphers =
+            [EspEncryption::Aes256Gcm, EspEncryption::Aes128Gcm, EspEncryption::ChaCha20Poly1305];
+        let mut transforms: Vec<Transform> =
+            ciphers.into_iter().flat_map(wire_policy::build_data_sa_transforms).collect();
         let sa = RekeySa {
             spi: crate::state::spi::RekeySaSpi([1; 16]),
             keying_material: crate::secret::SecretBytes::new(vec![0; REKEY_KEYING_MATERIAL_LEN]),
@@ -264,11 +238,7 @@ mod tests {
             .filter_map(AeadAlgorithm::from_transform)
             .map(AeadAlgorithm::key_length)
             .collect();
-        assert_eq!(
-            keys.len(),
-            4,
-            "expected three data SA ciphers and one Rekey SA cipher"
-        );
+        assert_eq!(keys.len(), 4, "expected three data SA ciphers and one Rekey SA cipher");
         assert!(keys.iter().all(|length| *length <= wrap), "{keys:?}");
         assert_eq!(wrap + 36, REKEY_KEYING_MATERIAL_LEN);
     }

@@ -66,19 +66,12 @@ impl MemberIdentity {
         if identification.id_type == IdType::FQDN {
             bytes.make_ascii_lowercase();
         }
-        let canonical = Identification {
-            id_type: identification.id_type,
-            data: bytes.clone(),
-        };
+        let canonical = Identification { id_type: identification.id_type, data: bytes.clone() };
         let text = match (identification.id_type, subject) {
             (IdType::DER_ASN1_DN, Some(subject)) => subject.to_owned(),
             _ => format_id_value(&canonical),
         };
-        Self {
-            id_type: identification.id_type.0,
-            bytes,
-            text,
-        }
+        Self { id_type: identification.id_type.0, bytes, text }
     }
 
     /// Parses the `kind:value` format that [`Self::to_lossless_string`] produces.
@@ -87,9 +80,7 @@ impl MemberIdentity {
     /// distinguished name is the DER certificate subject in hex.
     pub fn from_lossless_string(name: &str) -> Option<Self> {
         let (kind, value) = name.split_once(':')?;
-        let bytes = value
-            .strip_prefix("0x")
-            .and_then(|digits| hex::decode(digits).ok());
+        let bytes = value.strip_prefix("0x").and_then(|digits| hex::decode(digits).ok());
         let identification = match (kind, bytes) {
             ("FQDN", _) if !value.is_empty() => Identification::from_fqdn(value),
             ("KeyID", Some(bytes)) => Identification::new(IdType::KEY_ID, &bytes),
@@ -137,11 +128,7 @@ impl MemberIdentity {
 
     /// Creates the marker that is added to a member's alternative names if it registered over GDOI.
     pub(crate) fn new_gdoi_member_marker() -> Self {
-        Self {
-            id_type: REGISTERED_VIA_GDOI_MARKER,
-            bytes: Vec::new(),
-            text: String::new(),
-        }
+        Self { id_type: REGISTERED_VIA_GDOI_MARKER, bytes: Vec::new(), text: String::new() }
     }
 
     /// Creates the marker for a member whose credentials also work for GDOI. The marker is stored
@@ -149,10 +136,7 @@ impl MemberIdentity {
     ///
     /// Such a member may have registered over GDOI earlier, and so may know the GDOI KEK.
     pub(crate) fn new_gdoi_capable_marker() -> Self {
-        Self {
-            id_type: HAS_GDOI_CREDENTIALS_MARKER,
-            ..Self::new_gdoi_member_marker()
-        }
+        Self { id_type: HAS_GDOI_CREDENTIALS_MARKER, ..Self::new_gdoi_member_marker() }
     }
 
     /// Returns the list of alternative names to store for a member: the certificate's identities
@@ -161,9 +145,7 @@ impl MemberIdentity {
         &self,
         certificate: Option<&PeerCertificate>,
     ) -> Vec<Self> {
-        let names = certificate
-            .into_iter()
-            .flat_map(Self::identities_in_certificate);
+        let names = certificate.into_iter().flat_map(Self::identities_in_certificate);
         let expiry = certificate.map(|it| Self::from_certificate_expiry(it.not_after()));
         names.filter(|name| name != self).chain(expiry).collect()
     }
@@ -183,9 +165,7 @@ impl MemberIdentity {
             Self::new(&name, Some(subject))
         });
         let alt_names = certificate.subject_alt_names().iter();
-        subject
-            .into_iter()
-            .chain(alt_names.map(|name| Self::new(name, None)))
+        subject.into_iter().chain(alt_names.map(|name| Self::new(name, None)))
     }
 
     /// Returns the identity kind used in policies, or `None` for ID types that policies cannot
@@ -239,10 +219,7 @@ fn format_id_value(identification: &Identification) -> String {
         };
     }
     let printed = identification.to_string();
-    printed
-        .split_once(':')
-        .map_or(printed.as_str(), |(_, value)| value)
-        .to_owned()
+    printed.split_once(':').map_or(printed.as_str(), |(_, value)| value).to_owned()
 }
 
 fn format_hex(bytes: &[u8]) -> String {
@@ -290,11 +267,7 @@ mod tests {
         for identification in identities {
             let identity = MemberIdentity::new(&identification, Some("CN=m-1"));
             let exact = identity.to_lossless_string();
-            assert_eq!(
-                MemberIdentity::from_lossless_string(&exact),
-                Some(identity),
-                "{exact}"
-            );
+            assert_eq!(MemberIdentity::from_lossless_string(&exact), Some(identity), "{exact}");
         }
         let text = Identification::new(IdType::KEY_ID, b"0x+f");
         assert_eq!(
@@ -302,13 +275,7 @@ mod tests {
             Some(MemberIdentity::new(&text, None)),
             "invalid hex should be parsed as text"
         );
-        for name in [
-            "m-1",
-            "FQDN:",
-            "DistinguishedName:CN=m-1",
-            "Address:m-1",
-            "Name:m",
-        ] {
+        for name in ["m-1", "FQDN:", "DistinguishedName:CN=m-1", "Address:m-1", "Name:m"] {
             assert_eq!(MemberIdentity::from_lossless_string(name), None, "{name}");
         }
     }
@@ -316,10 +283,7 @@ mod tests {
     #[test]
     fn certificate_expiry_marker_has_no_identity_kind() {
         let end = MemberIdentity::from_certificate_expiry(1_782_864_000);
-        assert_eq!(
-            (end.certificate_expiry_ms(), end.kind()),
-            (Some(1_782_864_000_000), None)
-        );
+        assert_eq!((end.certificate_expiry_ms(), end.kind()), (Some(1_782_864_000_000), None));
         let name = MemberIdentity::new(&Identification::new(IdType::KEY_ID, &[0; 8]), None);
         assert_eq!(name.certificate_expiry_ms(), None);
     }

@@ -6,11 +6,7 @@ use gikev2::exchange::proposal::{IkeProposal, KeyExchangeChoice};
 
 /// Converts an IKE proposal from a group policy to the `gikev2` type.
 pub(crate) fn convert_ike_proposal(proposal: policy::IkeProposal) -> IkeProposal {
-    let policy::IkeProposal {
-        encryption: IkeEncryption::Aes256Gcm,
-        prf,
-        key_exchange,
-    } = proposal;
+    let policy::IkeProposal { encryption: IkeEncryption::Aes256Gcm, prf, key_exchange } = proposal;
     IkeProposal {
         prf: match prf {
             IkePrf::Sha256 => Prf::HmacSha256,
@@ -48,9 +44,8 @@ mod tests {
                 key_exchange: *key_exchange,
             })
         });
-        let texts: Vec<(String, String)> = all
-            .map(|it| (it.to_string(), convert_ike_proposal(it).to_string()))
-            .collect();
+        let texts: Vec<(String, String)> =
+            all.map(|it| (it.to_string(), convert_ike_proposal(it).to_string())).collect();
         assert_eq!(texts.len(), IkeProposal::all().count());
         assert!(texts.iter().all(|(policy, protocol)| policy == protocol));
         let defaults = RegistrationPolicy::default().proposals;

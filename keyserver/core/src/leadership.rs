@@ -31,10 +31,8 @@ pub enum LeaderDecision {
 
 /// Returns the Raft voters, most preferred first: by priority, then by address.
 fn rank_voters(candidates: &[LeaderCandidate]) -> Vec<&LeaderCandidate> {
-    let mut voters: Vec<&LeaderCandidate> = candidates
-        .iter()
-        .filter(|candidate| candidate.voter)
-        .collect();
+    let mut voters: Vec<&LeaderCandidate> =
+        candidates.iter().filter(|candidate| candidate.voter).collect();
     voters.sort_by_key(|candidate| Reverse((candidate.priority, candidate.address)));
     voters
 }
@@ -67,10 +65,7 @@ pub fn decide_leader_transfer(
 pub fn choose_successor(candidates: &[LeaderCandidate], own_node: u64) -> Option<u64> {
     let is_eligible =
         |candidate: &&LeaderCandidate| candidate.caught_up && candidate.node != own_node;
-    rank_voters(candidates)
-        .into_iter()
-        .find(is_eligible)
-        .map(|candidate| candidate.node)
+    rank_voters(candidates).into_iter().find(is_eligible).map(|candidate| candidate.node)
 }
 
 #[cfg(test)]
@@ -91,76 +86,37 @@ mod tests {
     #[test]
     fn the_highest_priority_is_preferred_and_the_highest_address_breaks_ties() {
         let nodes = |candidates: &[LeaderCandidate]| -> Vec<u64> {
-            rank_voters(candidates)
-                .iter()
-                .map(|view| view.node)
-                .collect()
+            rank_voters(candidates).iter().map(|view| view.node).collect()
         };
         assert_eq!(
-            nodes(&[
-                candidate(1, 90, 9),
-                candidate(2, 100, 1),
-                candidate(3, 100, 2)
-            ]),
+            nodes(&[candidate(1, 90, 9), candidate(2, 100, 1), candidate(3, 100, 2)]),
             [3, 2, 1]
         );
         // Addresses are compared numerically. A string comparison would rank 9 above 10.
-        assert_eq!(
-            nodes(&[candidate(1, 100, 9), candidate(2, 100, 10)]),
-            [2, 1]
-        );
+        assert_eq!(nodes(&[candidate(1, 100, 9), candidate(2, 100, 10)]), [2, 1]);
     }
 
     #[test]
     fn leader_transfers_to_highest_priority_caught_up_voter() {
-        let mut candidates = [
-            candidate(1, 100, 1),
-            candidate(2, 95, 2),
-            candidate(3, 90, 3),
-        ];
-        assert_eq!(
-            decide_leader_transfer(&candidates, 3, true),
-            LeaderDecision::TransferTo(1)
-        );
-        assert_eq!(
-            decide_leader_transfer(&candidates, 1, true),
-            LeaderDecision::Keep
-        );
+        let mut candidates = [candidate(1, 100, 1), candidate(2, 95, 2), candidate(3, 90, 3)];
+        assert_eq!(decide_leader_transfer(&candidates, 3, true), LeaderDecision::TransferTo(1));
+        assert_eq!(decide_leader_transfer(&candidates, 1, true), LeaderDecision::Keep);
         candidates[0].caught_up = false;
-        assert_eq!(
-            decide_leader_transfer(&candidates, 3, true),
-            LeaderDecision::Wait
-        );
-        assert_eq!(
-            decide_leader_transfer(&candidates, 3, false),
-            LeaderDecision::TransferTo(2)
-        );
-        assert_eq!(
-            decide_leader_transfer(&candidates, 2, false),
-            LeaderDecision::Keep
-        );
+        assert_eq!(decide_leader_transfer(&candidates, 3, true), LeaderDecision::Wait);
+        assert_eq!(decide_leader_transfer(&candidates, 3, false), LeaderDecision::TransferTo(2));
+        assert_eq!(decide_leader_transfer(&candidates, 2, false), LeaderDecision::Keep);
         // A leader never waits for a key server with a lower priority.
         candidates[1].caught_up = false;
-        assert_eq!(
-            decide_leader_transfer(&candidates, 1, true),
-            LeaderDecision::Keep
-        );
+        assert_eq!(decide_leader_transfer(&candidates, 1, true), LeaderDecision::Keep);
     }
 
     #[test]
     fn never_transfers_to_learner_or_lagging_voter() {
-        let mut candidates = [
-            candidate(1, 100, 1),
-            candidate(2, 95, 2),
-            candidate(3, 90, 3),
-        ];
+        let mut candidates = [candidate(1, 100, 1), candidate(2, 95, 2), candidate(3, 90, 3)];
         candidates[0].voter = false;
         candidates[1].caught_up = false;
         assert_eq!(choose_successor(&candidates, 4), Some(3));
         assert_eq!(choose_successor(&candidates, 3), None);
-        assert_eq!(
-            decide_leader_transfer(&candidates, 3, false),
-            LeaderDecision::Keep
-        );
+        assert_eq!(decide_leader_transfer(&candidates, 3, false), LeaderDecision::Keep);
     }
 }

@@ -18,11 +18,7 @@
 // No I/O and no clocks: see `clippy.toml`.
 #![cfg_attr(
     not(test),
-    forbid(
-        clippy::disallowed_macros,
-        clippy::disallowed_methods,
-        clippy::disallowed_types
-    )
+    forbid(clippy::disallowed_macros, clippy::disallowed_methods, clippy::disallowed_types)
 )]
 
 pub mod audit;

@@ -254,20 +254,9 @@ mod tests {
         let start = Instant::now();
         let mut clock = LogClock::new(start, 5_000, LogTime::ZERO, 0);
         clock.handle_primary_change();
-        assert_eq!(
-            clock.time_at(start + Duration::from_millis(70)),
-            LogTime(5_070)
-        );
-        clock.update_from_command(
-            start + Duration::from_millis(70),
-            LogTime(9_000),
-            false,
-            None,
-        );
-        assert_eq!(
-            clock.time_at(start + Duration::from_millis(70)),
-            LogTime(9_000)
-        );
+        assert_eq!(clock.time_at(start + Duration::from_millis(70)), LogTime(5_070));
+        clock.update_from_command(start + Duration::from_millis(70), LogTime(9_000), false, None);
+        assert_eq!(clock.time_at(start + Duration::from_millis(70)), LogTime(9_000));
         assert_eq!(
             clock.local_instant_for(start, LogTime(9_100)),
             start + Duration::from_millis(100)

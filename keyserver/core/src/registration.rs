@@ -128,9 +128,7 @@ fn check_identity_and_address(
     // Check every name in the certificate, so that a member evicted under one name cannot rejoin
     // under another.
     let evicted = group.members.evicted_identities();
-    let mut names = certificate
-        .into_iter()
-        .flat_map(MemberIdentity::identities_in_certificate);
+    let mut names = certificate.into_iter().flat_map(MemberIdentity::identities_in_certificate);
     if evicted.contains(identity) || names.any(|name| evicted.contains(&name)) {
         return Err(RejectionCause::Evicted);
     }
@@ -166,9 +164,7 @@ pub fn to_wire_rejection(cause: RejectionCause) -> RegistrationRejection {
 /// Extracts the registration ID or the rejection cause from the outcome of a `Register` command.
 pub(crate) fn registration_id_from_outcome(outcome: &Outcome) -> Result<u64, RejectionCause> {
     match outcome {
-        Outcome::Registered {
-            registration_id, ..
-        } => Ok(*registration_id),
+        Outcome::Registered { registration_id, .. } => Ok(*registration_id),
         Outcome::Refused(error) => Err(to_rejection_cause(*error)),
         _ => Err(RejectionCause::Internal),
     }
@@ -200,10 +196,7 @@ pub fn build_registration_response(
     registration_id: u64,
     time: LogTime,
 ) -> Option<RegistrationResponse> {
-    let member = group
-        .members
-        .get(registration_id)
-        .filter(|member| member.epoch == group.epoch)?;
+    let member = group.members.get(registration_id).filter(|member| member.epoch == group.epoch)?;
     // A third-party member learns an SA's traffic selectors only together with a key. If an SA has
     // no key, the member would send that SA's traffic unencrypted, so fail the registration.
     // `acknowledges` is false only for third-party members.
@@ -239,10 +232,8 @@ pub(crate) fn build_response_without_rekey_sa(
     time: LogTime,
 ) -> RegistrationResponse {
     let keys = group_policy::current_and_staged_keys(&group.associations, time);
-    let policies = keys
-        .iter()
-        .map(|entry| group_policy::build_data_sa_policy(entry, time))
-        .collect();
+    let policies =
+        keys.iter().map(|entry| group_policy::build_data_sa_policy(entry, time)).collect();
     let group_wide = group_policy::build_group_wide_policy(&GroupWideParams {
         policy: &group.policy,
         revision: group.policy_revision,
@@ -322,25 +313,17 @@ fn supports_rekey_algorithms(proposal: &Proposal, signature: SignatureAlgorithm)
     let [cipher, key_wrap] = group_policy::rekey_transforms();
     has_transform(proposal, &key_wrap)
         && allows_transform(proposal, &cipher)
-        && allows_transform(
-            proposal,
-            &Transform::new_rekey_signature_authentication(&signature),
-        )
+        && allows_transform(proposal, &Transform::new_rekey_signature_authentication(&signature))
 }
 
 /// Returns whether the proposal lists the `required` transform.
 fn has_transform(proposal: &Proposal, required: &Transform) -> bool {
-    proposal
-        .transforms_of_type(required.transform_type)
-        .any(|transform| transform == required)
+    proposal.transforms_of_type(required.transform_type).any(|transform| transform == required)
 }
 
 /// Returns whether the proposal allows the given transform. A proposal that omits a transform type
 /// allows every transform of that type.
 fn allows_transform(proposal: &Proposal, required: &Transform) -> bool {
-    proposal
-        .transforms_of_type(required.transform_type)
-        .next()
-        .is_none()
+    proposal.transforms_of_type(required.transform_type).next().is_none()
         || has_transform(proposal, required)
 }

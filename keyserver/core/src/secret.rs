@@ -95,9 +95,6 @@ mod tests {
 
     #[test]
     fn debug_output_hides_content() {
-        assert_eq!(
-            format!("{:?}", SecretBytes::new(b"key".to_vec())),
-            "SecretBytes(3 bytes)"
-        );
+        assert_eq!(format!("{:?}", SecretBytes::new(b"key".to_vec())), "SecretBytes(3 bytes)");
     }
 }

@@ -183,8 +183,7 @@ impl KeyServer {
             self.run_pending_work(now, entropy);
             return;
         }
-        self.responder
-            .handle_datagram(now, unix_ms / 1_000, local, remote, datagram, entropy);
+        self.responder.handle_datagram(now, unix_ms / 1_000, local, remote, datagram, entropy);
         self.handle_ike_events(now, entropy);
     }
 
@@ -224,19 +223,12 @@ impl KeyServer {
             self.responder.poll_timeout(),
             (self.gdoi.as_ref()).and_then(|gdoi| gdoi.responder.poll_timeout()),
             self.proposals.poll_timeout().map(|due| (due, "proposal")),
-            self.registrations
-                .poll_timeout()
-                .map(|due| (due, "registration")),
-            self.timers
-                .next_deadline(now)
-                .filter(|_| is_primary)
-                .map(|due| (due, "rekey")),
+            self.registrations.poll_timeout().map(|due| (due, "registration")),
+            self.timers.next_deadline(now).filter(|_| is_primary).map(|due| (due, "rekey")),
             self.next_delivery_time().map(|due| (due, "delivery")),
             self.degraded.poll_timeout().map(|due| (due, "quorum")),
             certificates.map(|due| (due, "certificates")),
-            self.freshness
-                .reset()
-                .and_then(|it| Some((it.retry_at()?, "reset"))),
+            self.freshness.reset().and_then(|it| Some((it.retry_at()?, "reset"))),
             tick,
         ]
         .into_iter()

@@ -39,10 +39,7 @@ pub(crate) fn decode_with_remainder<T: DeserializeOwned>(
 ) -> Result<(T, &[u8]), CodecError> {
     let (&found, rest) = bytes.split_first().ok_or(CodecError::Empty)?;
     if found != format {
-        return Err(CodecError::Version {
-            expected: format,
-            found,
-        });
+        return Err(CodecError::Version { expected: format, found });
     }
     postcard::take_from_bytes(rest).map_err(CodecError::Decode)
 }

@@ -145,14 +145,8 @@ impl State {
         }
         self.spis.seed(command.key.0);
         if command.time > self.time {
-            let limit = if self.time == LogTime::ZERO {
-                u64::MAX
-            } else {
-                MAX_CLOCK_ADVANCE_MS
-            };
-            self.time = self
-                .time
-                .plus_millis(command.time.millis_since(self.time).min(limit));
+            let limit = if self.time == LogTime::ZERO { u64::MAX } else { MAX_CLOCK_ADVANCE_MS };
+            self.time = self.time.plus_millis(command.time.millis_since(self.time).min(limit));
             self.unix_ms = command.unix_ms;
         }
         let outcome = self.apply_action(&command.action, command.time);
@@ -173,10 +167,7 @@ impl State {
             let group = changed.and_then(|id| self.groups.get_mut(&id));
             group.map_or(expiry, |group| group.remove_expired_keys(time).min(expiry))
         } else {
-            let expiries = self
-                .groups
-                .values_mut()
-                .map(|group| group.remove_expired_keys(time));
+            let expiries = self.groups.values_mut().map(|group| group.remove_expired_keys(time));
             expiries.min().unwrap_or(LogTime::NEVER)
         };
         self.first_end = NextExpiryCache(Some(expiry));
@@ -203,12 +194,9 @@ impl State {
                 }
                 return outcome;
             }
-            (
-                Action::RemoveMembers {
-                    registration_ids, ..
-                },
-                Some(group),
-            ) => group.remove_members(registration_ids),
+            (Action::RemoveMembers { registration_ids, .. }, Some(group)) => {
+                group.remove_members(registration_ids)
+            }
             (Action::Admit { identity, .. }, Some(group)) => group.members.readmit(identity),
             (Action::Rekey(rekey), _) => return self.check_and_apply_rekey(rekey, &context),
             (Action::Delivered { number, silent, .. }, Some(group)) => {
@@ -232,8 +220,7 @@ impl State {
             }
             Some(group) => group.put_policy(policy),
             None => {
-                self.groups
-                    .insert(policy.group_id, Group::new(policy.clone()));
+                self.groups.insert(policy.group_id, Group::new(policy.clone()));
                 Outcome::Done
             }
         }

@@ -36,10 +36,7 @@ pub fn build_data_sa_transforms(encryption: EspEncryption) -> [Transform; 2] {
             Transform::new_encryption(EncryptionId::AES_CBC, Some(128))
         }
     };
-    [
-        cipher,
-        Transform::new_sequence_numbers(SequenceNumbersId::UNSPECIFIED_32),
-    ]
+    [cipher, Transform::new_sequence_numbers(SequenceNumbersId::UNSPECIFIED_32)]
 }
 
 /// Returns the source and destination traffic selectors of a data SA for one address family.
@@ -88,9 +85,7 @@ pub fn build_access_list(policy: &GroupPolicy, associations: &GroupSaTable) -> A
     ordered.sort_by_key(|association| association.order);
     let mut entries = Vec::new();
     for association in ordered {
-        let number = associations
-            .find_compatible_sa(association)
-            .map(|known| known.number);
+        let number = associations.find_compatible_sa(association).map(|known| known.number);
         for rule in &association.rules {
             let action = match (rule.action, number) {
                 (Action::Deny, _) => AccessAction::Deny,
@@ -108,30 +103,25 @@ fn build_access_list_entries(
     rule: &Rule,
     action: AccessAction,
 ) -> impl Iterator<Item = AccessEntry> + '_ {
-    build_port_ranges(&rule.source_ports)
-        .into_iter()
-        .flat_map(move |source_ports| {
-            build_port_ranges(&rule.destination_ports)
-                .into_iter()
-                .map(move |destination_ports| AccessEntry {
-                    action,
-                    protocol: rule.protocol.unwrap_or(0),
-                    source: AddressRange::from_network(rule.source),
-                    destination: AddressRange::from_network(rule.destination),
-                    source_ports,
-                    destination_ports,
-                })
+    build_port_ranges(&rule.source_ports).into_iter().flat_map(move |source_ports| {
+        build_port_ranges(&rule.destination_ports).into_iter().map(move |destination_ports| {
+            AccessEntry {
+                action,
+                protocol: rule.protocol.unwrap_or(0),
+                source: AddressRange::from_network(rule.source),
+                destination: AddressRange::from_network(rule.destination),
+                source_ports,
+                destination_ports,
+            }
         })
+    })
 }
 
 fn build_port_ranges(ports: &[(u16, u16)]) -> Vec<PortRange> {
     if ports.is_empty() {
         return vec![PortRange::ANY];
     }
-    ports
-        .iter()
-        .map(|&(start, end)| PortRange { start, end })
-        .collect()
+    ports.iter().map(|&(start, end)| PortRange { start, end }).collect()
 }
 
 fn build_selector_for_network(
@@ -153,11 +143,7 @@ fn compute_enclosing_address_range(
     networks: &mut dyn Iterator<Item = &IpNet>,
     family: u8,
 ) -> AddressRange {
-    let any = if family == 4 {
-        AddressRange::ANY_V4
-    } else {
-        AddressRange::ANY_V6
-    };
+    let any = if family == 4 { AddressRange::ANY_V4 } else { AddressRange::ANY_V6 };
     networks
         .map(|network| AddressRange::from_network(*network))
         .reduce(|a, b| {
@@ -168,11 +154,7 @@ fn compute_enclosing_address_range(
 
 /// Returns the unspecified address of IP version `family`.
 pub fn unspecified_address(family: u8) -> IpAddr {
-    if family == 4 {
-        IpAddr::V4(Ipv4Addr::UNSPECIFIED)
-    } else {
-        IpAddr::V6(Ipv6Addr::UNSPECIFIED)
-    }
+    if family == 4 { IpAddr::V4(Ipv4Addr::UNSPECIFIED) } else { IpAddr::V6(Ipv6Addr::UNSPECIFIED) }
 }
 
 /// Returns how long a rekey may keep being retransmitted, in milliseconds. Allows for two full
@@ -226,10 +208,7 @@ mod tests {
         let single = association(
             "a",
             1,
-            vec![
-                denied.clone(),
-                rule(Action::Permit, "10.1.0.0/16", &[(5, 9), (20, 30)]),
-            ],
+            vec![denied.clone(), rule(Action::Permit, "10.1.0.0/16", &[(5, 9), (20, 30)])],
         );
         let (source, destination) = build_traffic_selectors(&single, 4);
         assert_eq!(
@@ -257,11 +236,9 @@ mod tests {
 
     #[test]
     fn data_sa_uses_unspecified_32_bit_sequence_numbers() {
-        for encryption in [
-            EspEncryption::Aes256Gcm,
-            EspEncryption::Aes128Gcm,
-            EspEncryption::ChaCha20Poly1305,
-        ] {
+        for encryption in
+            [EspEncryption::Aes256Gcm, EspEncryption::Aes128Gcm, EspEncryption::ChaCha20Poly1305]
+        {
             let numbers: Vec<u16> = build_data_sa_transforms(encryption)
                 .iter()
                 .filter(|it| it.transform_type == gikev2::wire::TransformType::SEQUENCE_NUMBERS)
@@ -276,10 +253,7 @@ mod tests {
         let both = association(
             "a",
             1,
-            vec![
-                rule(Action::Permit, "10.1.0.0/16", &[]),
-                rule(Action::Permit, "fd00::/16", &[]),
-            ],
+            vec![rule(Action::Permit, "10.1.0.0/16", &[]), rule(Action::Permit, "fd00::/16", &[])],
         );
         assert!(build_traffic_selectors(&both, 4).0.addresses.is_ipv4());
         assert!(!build_traffic_selectors(&both, 6).0.addresses.is_ipv4());
@@ -289,9 +263,6 @@ mod tests {
     fn each_pair_of_port_ranges_is_an_entry() {
         let mut several = rule(Action::Permit, "10.1.0.0/16", &[(1, 2), (3, 4)]);
         several.source_ports = vec![(10, 20), (30, 40), (50, 60)];
-        assert_eq!(
-            build_access_list_entries(&several, AccessAction::Deny).count(),
-            6
-        );
+        assert_eq!(build_access_list_entries(&several, AccessAction::Deny).count(), 6);
     }
 }

@@ -29,8 +29,5 @@ pub struct AdminBindError {
 pub async fn bind_listener(address: SocketAddr) -> Result<TcpListener, AdminBindError> {
     TcpListener::bind(address)
         .await
-        .map_err(|error| AdminBindError {
-            address,
-            cause: error.to_string(),
-        })
+        .map_err(|error| AdminBindError { address, cause: error.to_string() })
 }

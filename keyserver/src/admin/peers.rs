@@ -18,10 +18,7 @@ const LEADERSHIP_CONFIRMATION_TIMEOUT: Duration = Duration::from_secs(1);
 pub(super) async fn step_down(State(runner): State<RunnerHandle>) -> ApiResult<()> {
     let links = runner.call(|_, links| links.clone()).await?;
     links.check_primary()?;
-    links
-        .transfer_leadership()
-        .await
-        .ok_or_else(build_leadership_transfer_error)?;
+    links.transfer_leadership().await.ok_or_else(build_leadership_transfer_error)?;
     Ok(Json(()))
 }
 
@@ -30,9 +27,8 @@ pub(super) async fn recover(
     request: JsonBody<RecoverWithEvictions>,
 ) -> ApiResult<()> {
     let request = extract_body(request)?;
-    let (raft, mut evictions) = runner
-        .call(|runner, raft| (raft.clone(), runner.core.evictions()))
-        .await?;
+    let (raft, mut evictions) =
+        runner.call(|runner, raft| (raft.clone(), runner.core.evictions())).await?;
     for (group, names) in request.evictions {
         for name in names {
             let identity = MemberIdentity::from_lossless_string(&name).ok_or_else(|| {
@@ -44,9 +40,7 @@ pub(super) async fn recover(
         }
     }
     let requested = raft.request_recovery(request.force, evictions).await;
-    requested
-        .map(Json)
-        .map_err(|error| build_api_error(ErrorCode::BadRequest, error.to_string()))
+    requested.map(Json).map_err(|error| build_api_error(ErrorCode::BadRequest, error.to_string()))
 }
 
 pub(super) async fn remove_peer(
@@ -57,9 +51,7 @@ pub(super) async fn remove_peer(
     // Wait until this node's Raft leadership is confirmed. It may have just taken over from the key
     // server that is being removed.
     if links.raft.is_leader() {
-        let confirmed = links
-            .role
-            .wait_for(|role| matches!(role, Role::Primary { .. }));
+        let confirmed = links.role.wait_for(|role| matches!(role, Role::Primary { .. }));
         // Ignore a timeout here, because `check_primary` below returns the error.
         let _ = tokio::time::timeout(LEADERSHIP_CONFIRMATION_TIMEOUT, confirmed).await;
     }

@@ -28,11 +28,7 @@ impl From<ErrorBody> for ApiError {
 }
 
 pub(super) fn build_api_error(code: ErrorCode, message: impl Into<String>) -> ApiError {
-    ApiError(ErrorBody {
-        code,
-        message: message.into(),
-        primary: None,
-    })
+    ApiError(ErrorBody { code, message: message.into(), primary: None })
 }
 
 pub(super) type ApiResult<T> = Result<Json<T>, ApiError>;
@@ -42,10 +38,9 @@ pub(super) type JsonBody<T> = Result<Json<T>, JsonRejection>;
 pub(super) fn extract_body<T>(body: JsonBody<T>) -> Result<T, ApiError> {
     body.map(|Json(body)| body).map_err(|error| {
         let message = match error.status() {
-            StatusCode::PAYLOAD_TOO_LARGE => format!(
-                "the request body exceeds the limit of {} MiB",
-                MAX_BODY_BYTES >> 20
-            ),
+            StatusCode::PAYLOAD_TOO_LARGE => {
+                format!("the request body exceeds the limit of {} MiB", MAX_BODY_BYTES >> 20)
+            }
             _ => crds::text::to_single_line(&error.body_text()),
         };
         build_api_error(ErrorCode::BadRequest, message)

@@ -47,24 +47,12 @@ pub fn build_router(runner: RunnerHandle, access: AccessRules) -> Router {
         .route(&path::evicted(name), get(list_evicted_identities))
         .route(&path::admit(name), post(readmit_member))
         .route(&path::departed(name), post(remove_departed_members))
-        .route(
-            &path::signing_key_export(name),
-            post(signing_keys::export_signing_key),
-        )
-        .route(
-            &path::signing_key_import(name),
-            post(signing_keys::import_signing_key),
-        )
-        .route(
-            &path::signing_key_rotation(name),
-            post(signing_keys::rotate_signing_key),
-        )
+        .route(&path::signing_key_export(name), post(signing_keys::export_signing_key))
+        .route(&path::signing_key_import(name), post(signing_keys::import_signing_key))
+        .route(&path::signing_key_rotation(name), post(signing_keys::rotate_signing_key))
         .fallback(|| async { build_api_error(ErrorCode::BadRequest, "there is no such path") })
         .layer(DefaultBodyLimit::max(MAX_BODY_BYTES))
-        .layer(middleware::from_fn_with_state(
-            Arc::new(access),
-            authorize_and_audit,
-        ))
+        .layer(middleware::from_fn_with_state(Arc::new(access), authorize_and_audit))
         .with_state(runner)
 }
 
@@ -74,12 +62,8 @@ async fn query_group<T: Send + 'static>(
     read: impl FnOnce(&KeyServer, &str) -> Option<T> + Send + 'static,
 ) -> ApiResult<T> {
     let found = runner.call(move |runner, _| {
-        let missing = || {
-            build_api_error(
-                ErrorCode::GroupNotFound,
-                format!("there is no group `{name}`"),
-            )
-        };
+        let missing =
+            || build_api_error(ErrorCode::GroupNotFound, format!("there is no group `{name}`"));
         read(&runner.core, &name).ok_or_else(missing)
     });
     Ok(Json(found.await??))
@@ -123,14 +107,9 @@ async fn put_group(
         return Err(build_api_error(ErrorCode::BadRequest, message));
     }
     let policy = ValidatedPolicy::try_from(policy).map_err(|errors| {
-        build_api_error(
-            ErrorCode::InvalidPolicy,
-            crds::text::join_errors(&errors, "; "),
-        )
+        build_api_error(ErrorCode::InvalidPolicy, crds::text::join_errors(&errors, "; "))
     })?;
-    runner
-        .submit(AdminRequest::PutGroup(Box::new(policy)))
-        .await?;
+    runner.submit(AdminRequest::PutGroup(Box::new(policy))).await?;
     get_group_status(State(runner), Path(name)).await
 }
 
@@ -182,10 +161,7 @@ async fn trigger_rekey(
         replace: request.replace,
         key_encryption_key: request.key_encryption_key,
     };
-    Ok(with_audit_object(
-        object,
-        submit_rekey(&runner, request).await,
-    ))
+    Ok(with_audit_object(object, submit_rekey(&runner, request).await))
 }
 
 async fn evict_member(
@@ -197,10 +173,7 @@ async fn evict_member(
     check_name("member", &member, MAX_MEMBER_NAME_BYTES)?;
     let object = member.clone();
     let request = AdminRequest::Evict { group, member };
-    Ok(with_audit_object(
-        object,
-        submit_rekey(&runner, request).await,
-    ))
+    Ok(with_audit_object(object, submit_rekey(&runner, request).await))
 }
 
 async fn evict_member_batch(
@@ -215,15 +188,8 @@ async fn evict_member_batch(
         return Err(build_api_error(ErrorCode::BadRequest, message));
     }
     let object = [std::slice::from_ref(&member), &others].concat().join(", ");
-    let request = AdminRequest::EvictTogether {
-        group,
-        member,
-        others,
-    };
-    Ok(with_audit_object(
-        object,
-        submit_rekey(&runner, request).await,
-    ))
+    let request = AdminRequest::EvictTogether { group, member, others };
+    Ok(with_audit_object(object, submit_rekey(&runner, request).await))
 }
 
 async fn readmit_member(
@@ -234,10 +200,7 @@ async fn readmit_member(
     let member = extract_body(request)?.member;
     let object = member.clone();
     let request = AdminRequest::Admit { group, member };
-    Ok(with_audit_object(
-        object,
-        submit_admin_request(&runner, request).await,
-    ))
+    Ok(with_audit_object(object, submit_admin_request(&runner, request).await))
 }
 
 async fn remove_departed_members(
@@ -249,22 +212,13 @@ async fn remove_departed_members(
     let object = ids.join(", ");
     // Skip malformed registration IDs, which cannot match any member.
     let ids = ids.iter().filter_map(|id| u64::from_str_radix(id, 16).ok());
-    let request = AdminRequest::Departed {
-        group,
-        registration_ids: ids.collect(),
-    };
-    Ok(with_audit_object(
-        object,
-        submit_admin_request(&runner, request).await,
-    ))
+    let request = AdminRequest::Departed { group, registration_ids: ids.collect() };
+    Ok(with_audit_object(object, submit_admin_request(&runner, request).await))
 }
 
 /// Lists the options set in a rekey request, for the audit log.
 fn describe_rekey_options(request: &RekeyRequest) -> String {
-    let options = [
-        (request.replace, "replace"),
-        (request.key_encryption_key, "keyEncryptionKey"),
-    ];
+    let options = [(request.replace, "replace"), (request.key_encryption_key, "keyEncryptionKey")];
     let enabled = options.iter().filter(|(enabled, _)| *enabled);
     let names: Vec<&str> = enabled.map(|(_, name)| *name).collect();
     names.join(", ")

@@ -35,11 +35,7 @@ pub(super) async fn export_signing_key(
     let (private_key, label, fingerprint) = key.await??;
     let encrypted = run_blocking(move || signing_key::export(&private_key, &passphrase));
     let encrypted_pem = encrypted.await?.map_err(build_invalid_signing_key_error)?;
-    Ok(Json(SigningKeyExport {
-        label,
-        encrypted_pem,
-        fingerprint,
-    }))
+    Ok(Json(SigningKeyExport { label, encrypted_pem, fingerprint }))
 }
 
 pub(super) async fn import_signing_key(
@@ -69,10 +65,7 @@ pub(super) async fn rotate_signing_key(
     let label = extract_body(request)?.label;
     let object = label.clone().unwrap_or_default();
     check_name("label", &object, MAX_LABEL_BYTES)?;
-    Ok(with_audit_object(
-        object,
-        generate_and_install_key(&runner, group, label).await,
-    ))
+    Ok(with_audit_object(object, generate_and_install_key(&runner, group, label).await))
 }
 
 async fn generate_and_install_key(

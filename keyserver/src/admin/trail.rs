@@ -55,12 +55,7 @@ pub(super) async fn authorize_and_audit(
             Some(reason) => build_api_error(ErrorCode::Forbidden, reason).into_response(),
             None => next.run(request).await,
         };
-        write_audit_log_entry(
-            caller.as_ref(),
-            subject.as_deref(),
-            &request_line,
-            &response,
-        );
+        write_audit_log_entry(caller.as_ref(), subject.as_deref(), &request_line, &response);
         response
     });
     task.await.unwrap_or_else(|error| {
@@ -88,9 +83,7 @@ fn write_audit_log_entry(
     response: &Response,
 ) {
     let extensions = response.extensions();
-    let object = extensions
-        .get::<AuditObject>()
-        .map(|object| truncate_log_field(&object.0));
+    let object = extensions.get::<AuditObject>().map(|object| truncate_log_field(&object.0));
     let object = object.filter(|object| !object.is_empty());
     let error = extensions.get::<ErrorBody>();
     let result = match error {
@@ -115,10 +108,7 @@ fn write_audit_log_entry(
 /// Extracts the group name from an HTTP request line such as `PUT /v1/groups/NAME`.
 fn parse_group_name(request_line: &str) -> Option<&str> {
     let (_, group) = request_line.split_once(" /v1/groups/")?;
-    group
-        .split('/')
-        .next()
-        .filter(|name| name.len() <= MAX_FIELD_CHARS)
+    group.split('/').next().filter(|name| name.len() <= MAX_FIELD_CHARS)
 }
 
 fn truncate_log_field(text: &str) -> String {

@@ -21,20 +21,14 @@ pub struct AccessRules {
 impl AccessRules {
     /// Returns whether the client with this subject may make changes and export keys.
     pub fn is_administrator(&self, subject: &str) -> bool {
-        if self
-            .readers
-            .iter()
-            .any(|reader| matches_ignoring_case_and_order(reader, subject))
-        {
+        if self.readers.iter().any(|reader| matches_ignoring_case_and_order(reader, subject)) {
             return false;
         }
         match self.administrators.as_slice() {
             [] => !split_subject_attributes(subject)
                 .iter()
                 .any(|it| it == READ_ONLY_ORGANIZATIONAL_UNIT),
-            listed => listed
-                .iter()
-                .any(|pattern| subject_matches(pattern, subject)),
+            listed => listed.iter().any(|pattern| subject_matches(pattern, subject)),
         }
     }
 }
@@ -48,15 +42,10 @@ fn subject_matches(pattern: &str, subject: &str) -> bool {
 /// Returns whether a certificate subject matches `pattern`, ignoring case and attribute order. The
 /// order is ignored because OpenSSL and RFC 4514 list attributes in opposite orders.
 fn matches_ignoring_case_and_order(pattern: &str, subject: &str) -> bool {
-    let (expected, mut actual) = (
-        split_subject_attributes(pattern),
-        split_subject_attributes(subject),
-    );
-    let is_present = |expected: &String| {
-        actual
-            .iter()
-            .any(|actual| subject_matches(expected, actual))
-    };
+    let (expected, mut actual) =
+        (split_subject_attributes(pattern), split_subject_attributes(subject));
+    let is_present =
+        |expected: &String| actual.iter().any(|actual| subject_matches(expected, actual));
     if expected.len() == actual.len() && expected.iter().all(is_present) {
         return true;
     }
@@ -73,11 +62,7 @@ fn matches_ignoring_case_and_order(pattern: &str, subject: &str) -> bool {
 /// Splits a certificate subject into lower-case `type=value` strings. Splitting at `,` and `+` is
 /// safe, because values contain these characters only in escaped form.
 fn split_subject_attributes(subject: &str) -> Vec<String> {
-    let separator: &[char] = if subject.starts_with('/') {
-        &['/']
-    } else {
-        &[',', '+']
-    };
+    let separator: &[char] = if subject.starts_with('/') { &['/'] } else { &[',', '+'] };
     let parts = subject.split(separator).filter(|part| !part.is_empty());
     let normalize = |part: &str| {
         let sides: Vec<&str> = part.splitn(2, '=').map(str::trim).collect();
@@ -92,10 +77,7 @@ mod tests {
 
     fn access(readers: &[&str], administrators: &[&str]) -> AccessRules {
         let owned = |all: &[&str]| all.iter().map(|&it| it.to_owned()).collect();
-        AccessRules {
-            readers: owned(readers),
-            administrators: owned(administrators),
-        }
+        AccessRules { readers: owned(readers), administrators: owned(administrators) }
     }
 
     #[test]
@@ -111,10 +93,7 @@ mod tests {
             for reader in ["CN=a,OU=audit,O=Example", "O=Example,OU=audit,CN=a"] {
                 assert!(!access.is_administrator(reader), "{pattern}: {reader}");
             }
-            assert!(
-                access.is_administrator("CN=a,OU=ops,O=Example"),
-                "{pattern}"
-            );
+            assert!(access.is_administrator("CN=a,OU=ops,O=Example"), "{pattern}");
         }
         assert!(access(&["CN=a,O=Example"], &[]).is_administrator("CN=a,OU=ops,O=Example"));
         assert!(!access(&[], &[]).is_administrator("C=DE,OU=Readers,CN=a"));

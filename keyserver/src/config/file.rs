@@ -69,11 +69,7 @@ pub(super) fn resolve_settings(
         let message = "must not be 0; the standard port is 4500";
         return fail_with_field_error("ike.natTraversalPort", message);
     }
-    let kinds = [
-        IdentityKind::Fqdn,
-        IdentityKind::KeyId,
-        IdentityKind::DistinguishedName,
-    ];
+    let kinds = [IdentityKind::Fqdn, IdentityKind::KeyId, IdentityKind::DistinguishedName];
     if !kinds.contains(&file.identity.kind) || file.identity.value.is_empty() {
         let message = "must be an FQDN, a KeyID or a DistinguishedName with a value";
         return fail_with_field_error("identity", message);
@@ -110,19 +106,11 @@ pub(super) fn resolve_settings(
             return fail_with_field_error("cooperative.initialMembers", message);
         }
     };
-    let priority = file
-        .priority
-        .or_else(|| own.map(|own| own.priority))
-        .unwrap_or(default_priority());
+    let priority =
+        file.priority.or_else(|| own.map(|own| own.priority)).unwrap_or(default_priority());
     check_priority("priority", priority)?;
     check_timing(&file.timing)?;
-    Ok(ResolvedSettings {
-        name,
-        addresses,
-        priority,
-        advertised_address,
-        initial_members,
-    })
+    Ok(ResolvedSettings { name, addresses, priority, advertised_address, initial_members })
 }
 
 fn parse_env_addresses(text: &str) -> Result<Vec<IpAddr>, FieldError> {
@@ -172,9 +160,7 @@ fn resolve_initial_members(
                 return fail_with_field_error(format!("{field}.address"), message);
             }
         };
-        let port = address
-            .rsplit_once(':')
-            .and_then(|(_, port)| port.parse::<u16>().ok());
+        let port = address.rsplit_once(':').and_then(|(_, port)| port.parse::<u16>().ok());
         if port.is_none_or(|port| port == 0) {
             let message = format!("`{address}` is not host:port");
             return fail_with_field_error(format!("{field}.address"), message);
@@ -201,9 +187,8 @@ fn format_fqdn_with_port(name: &str, domain: &str, port: u16) -> String {
 }
 
 fn check_key_server_name(field: &str, name: &str) -> Result<(), FieldError> {
-    let has_valid_chars = name
-        .bytes()
-        .all(|byte| byte.is_ascii_lowercase() || byte.is_ascii_digit() || byte == b'-');
+    let has_valid_chars =
+        name.bytes().all(|byte| byte.is_ascii_lowercase() || byte.is_ascii_digit() || byte == b'-');
     if name.is_empty() || name.len() > 63 || !has_valid_chars {
         let message =
             format!("`{name}` is not a valid name; use 1 to 63 lower-case letters, digits and `-`");

@@ -29,10 +29,7 @@ pub fn load_pre_shared_keys(path: &Path) -> Result<Vec<PreSharedKey>, ConfigErro
             });
         }
         let key = Zeroizing::new(hex::decode(digits.trim()).expect("checked above"));
-        keys.push(PreSharedKey {
-            identity: entry.identity,
-            key,
-        });
+        keys.push(PreSharedKey { identity: entry.identity, key });
     }
     Ok(keys)
 }

@@ -54,10 +54,7 @@ admin:
 "#;
 
 fn environment(name: &str, addresses: &str) -> EnvironmentSettings {
-    EnvironmentSettings {
-        name: Some(name.to_owned()),
-        addresses: Some(addresses.to_owned()),
-    }
+    EnvironmentSettings { name: Some(name.to_owned()), addresses: Some(addresses.to_owned()) }
 }
 
 #[test]
@@ -69,54 +66,28 @@ fn replicas_share_one_file_and_differ_by_environment() {
         first.ike.addresses,
         ["10.1.0.7", "fd00::7"].map(|text| text.parse::<IpAddr>().expect("address"))
     );
-    assert_eq!(
-        first.cooperative.advertised_address,
-        "g-ks-0.g-ks.ns.svc:9443"
-    );
+    assert_eq!(first.cooperative.advertised_address, "g-ks-0.g-ks.ns.svc:9443");
     assert_eq!(first.admin.address, "g-ks-0.g-ks.ns.svc:9444");
     assert_eq!(first.priority, 100);
     let second = parse_with_env(SHARED_CONFIG, &environment("g-ks-1", "10.1.0.8")).expect("valid");
-    assert_eq!(
-        second.cooperative.advertised_address,
-        "g-ks-1.elsewhere:9000"
-    );
+    assert_eq!(second.cooperative.advertised_address, "g-ks-1.elsewhere:9000");
     assert_eq!(second.admin.address, "g-ks-1.elsewhere:9444");
     assert_eq!(second.priority, 95);
     // After a scale-up, a new replica may start before the configuration file lists it.
     let third = parse_with_env(SHARED_CONFIG, &environment("g-ks-2", "10.1.0.9")).expect("valid");
-    assert_eq!(
-        third.cooperative.advertised_address,
-        "g-ks-2.g-ks.ns.svc:9443"
-    );
+    assert_eq!(third.cooperative.advertised_address, "g-ks-2.g-ks.ns.svc:9443");
     assert!(!third.configured_key_servers().contains("g-ks-2"));
-    assert_eq!(
-        third.configured_key_servers().bootstrap_node_name(),
-        "g-ks-0"
-    );
+    assert_eq!(third.configured_key_servers().bootstrap_node_name(), "g-ks-0");
 }
 
 #[test]
 fn errors_name_field_and_environment_variable() {
-    let unnamed = EnvironmentSettings {
-        name: None,
-        ..environment("", "10.1.0.7")
-    };
-    let unaddressed = EnvironmentSettings {
-        addresses: None,
-        ..environment("g-ks-0", "")
-    };
+    let unnamed = EnvironmentSettings { name: None, ..environment("", "10.1.0.7") };
+    let unaddressed = EnvironmentSettings { addresses: None, ..environment("g-ks-0", "") };
     let no_domain = SHARED_CONFIG.replace("  domain: g-ks.ns.svc\n", "");
     for (text, environment, expected) in [
-        (
-            SHARED_CONFIG,
-            unnamed,
-            "name: is absent and GETVPN_NAME is not set",
-        ),
-        (
-            SHARED_CONFIG,
-            unaddressed,
-            "ike.addresses: is absent and GETVPN_ADDRESSES is not set",
-        ),
+        (SHARED_CONFIG, unnamed, "name: is absent and GETVPN_NAME is not set"),
+        (SHARED_CONFIG, unaddressed, "ike.addresses: is absent and GETVPN_ADDRESSES is not set"),
         (
             SHARED_CONFIG,
             environment("g_ks", "10.1.0.7"),
@@ -147,18 +118,9 @@ fn errors_name_field_and_environment_variable() {
 fn paths_are_relative_to_the_file() {
     let config = parse_config(VALID_CONFIG).expect("valid");
     assert_eq!(config.data_directory, Path::new("/etc/getvpn/data"));
-    assert_eq!(
-        config.sealing_key_file,
-        Path::new("/etc/getvpn/sealing.key")
-    );
-    assert_eq!(
-        config.cooperative.tls.trust,
-        Path::new("/etc/getvpn/ca.pem")
-    );
-    assert_eq!(
-        (config.ike.port, config.ike.nat_traversal_port),
-        (848, 4500)
-    );
+    assert_eq!(config.sealing_key_file, Path::new("/etc/getvpn/sealing.key"));
+    assert_eq!(config.cooperative.tls.trust, Path::new("/etc/getvpn/ca.pem"));
+    assert_eq!((config.ike.port, config.ike.nat_traversal_port), (848, 4500));
     assert_eq!(config.timing, RaftTiming::default());
     assert_eq!(config.admin.address, "172.20.0.2:9444");
 }
@@ -184,32 +146,16 @@ fn errors_name_file_field_and_remedy() {
             "priority: 0\nike",
             "ks-0.yaml: priority: 0 is not between 1 and 100",
         ),
-        (
-            "name: ks-0\nd",
-            "name: KS_0\nd",
-            "name: `KS_0` is not a valid name",
-        ),
+        ("name: ks-0\nd", "name: KS_0\nd", "name: `KS_0` is not a valid name"),
         ("[\"172.20.0.2\"]", "[]", "ike.addresses: is empty"),
-        (
-            "  preSharedKeysFile: psk.yaml",
-            "  {}",
-            "authentication: sets neither",
-        ),
-        (
-            "{ name: ks-1,",
-            "{ name: ks-0,",
-            "initialMembers[1].name: `ks-0` is used twice",
-        ),
+        ("  preSharedKeysFile: psk.yaml", "  {}", "authentication: sets neither"),
+        ("{ name: ks-1,", "{ name: ks-0,", "initialMembers[1].name: `ks-0` is used twice"),
         (
             "address: \"172.20.1.2:9443\"",
             "address: nowhere",
             "initialMembers[1].address: `nowhere` is not host:port",
         ),
-        (
-            "name: ks-0\nd",
-            "name: ks-9\nd",
-            "initialMembers: does not name this key server",
-        ),
+        ("name: ks-0\nd", "name: ks-9\nd", "initialMembers: does not name this key server"),
         (
             "metrics:",
             "timing: { heartbeatMilliseconds: 400 }\nmetrics:",
@@ -253,10 +199,7 @@ fn rejects_weak_or_malformed_psk_without_leaking_it() {
         let Err(error) = load_pre_shared_keys(&path) else {
             panic!("{key} was accepted");
         };
-        assert!(
-            error.to_string().contains("[0].key of FQDN:m-1.member"),
-            "{error}"
-        );
+        assert!(error.to_string().contains("[0].key of FQDN:m-1.member"), "{error}");
         assert!(!error.to_string().contains(key), "{error}");
     }
     std::fs::write(
@@ -267,8 +210,6 @@ fn rejects_weak_or_malformed_psk_without_leaking_it() {
         ),
     )
     .expect("written");
-    let keys = load_pre_shared_keys(&path)
-        .map_err(|error| error.to_string())
-        .expect("valid");
+    let keys = load_pre_shared_keys(&path).map_err(|error| error.to_string()).expect("valid");
     assert_eq!(keys[0].key.as_slice(), [10; 16]);
 }

@@ -22,11 +22,7 @@ pub fn check_configuration(path: &Path) -> Result<String, ProcessError> {
     let mut warnings = ike::check_certificate(&config, &credentials.ike.gikev2, unix_time)?;
     warnings.extend(check_tls_files(&config)?);
     let secrets = secret_file_paths(&config);
-    warnings.extend(
-        secrets
-            .iter()
-            .filter_map(|it| key_file::build_world_readable_warning(it)),
-    );
+    warnings.extend(secrets.iter().filter_map(|it| key_file::build_world_readable_warning(it)));
     let mut summary = format!(
         "{}: configuration and credentials of key server {} are usable; key servers: {}",
         path.display(),
@@ -65,10 +61,7 @@ fn check_tls_files(config: &Config) -> Result<Option<String>, ProcessError> {
     // which this key server verifies clients. Clients may verify the server with other CAs, which
     // are unknown here.
     verify("admin.tls", &config.admin.tls, &config.admin.address)?;
-    let (files, address) = (
-        &config.cooperative.tls,
-        &config.cooperative.advertised_address,
-    );
+    let (files, address) = (&config.cooperative.tls, &config.cooperative.advertised_address);
     let warning = verify("cooperative.tls", files, address)?;
     Ok(warning.map(|reason| {
         format!(

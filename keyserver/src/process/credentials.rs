@@ -36,10 +36,7 @@ impl Credentials {
 fn load_peer_tls(
     config: &Config,
 ) -> Result<(rustls::ServerConfig, rustls::ClientConfig), ProcessError> {
-    let to_error = |source| ProcessError::Tls {
-        field: "cooperative.tls",
-        source,
-    };
+    let to_error = |source| ProcessError::Tls { field: "cooperative.tls", source };
     let files = &config.cooperative.tls;
     Ok((
         tls::build_server_config(files).map_err(to_error)?,
@@ -48,10 +45,8 @@ fn load_peer_tls(
 }
 
 fn load_admin_tls(config: &Config) -> Result<rustls::ServerConfig, ProcessError> {
-    tls::build_server_config(&config.admin.tls).map_err(|source| ProcessError::Tls {
-        field: "admin.tls",
-        source,
-    })
+    tls::build_server_config(&config.admin.tls)
+        .map_err(|source| ProcessError::Tls { field: "admin.tls", source })
 }
 
 /// Context for exporting certificate expiry and renewal times as Prometheus metrics.
@@ -74,12 +69,7 @@ struct CredentialWatcher {
 
 impl CredentialWatcher {
     fn new(purpose: &'static str, certificate: Option<PathBuf>, files: Vec<PathBuf>) -> Self {
-        Self {
-            purpose,
-            certificate,
-            watched: FileWatcher::new(files),
-            last_error: None,
-        }
+        Self { purpose, certificate, watched: FileWatcher::new(files), last_error: None }
     }
 
     /// Reloads the credentials if their files changed. Also retries a failed reload, because the
@@ -128,9 +118,7 @@ impl CredentialWatcher {
             (&metrics.certificate_expiry, times.expiry),
             (&metrics.certificate_renewal, times.renewal),
         ] {
-            let label = CertificateLabel {
-                r#use: self.purpose,
-            };
+            let label = CertificateLabel { r#use: self.purpose };
             family.get_or_create(&label).set(date);
         }
     }
@@ -189,24 +177,18 @@ pub(super) async fn watch_credential_files(
 ) {
     loop {
         tokio::time::sleep(POLL_INTERVAL).await;
-        if certificate_metrics
-            .renew_before
-            .has_changed()
-            .unwrap_or(false)
-        {
+        if certificate_metrics.renew_before.has_changed().unwrap_or(false) {
             certificate_metrics.renew_before.mark_unchanged();
             sources.update_metrics(&certificate_metrics);
         }
-        if let Some((server, client)) = sources
-            .cooperative
-            .reload_if_changed(&certificate_metrics, || load_peer_tls(&config))
+        if let Some((server, client)) =
+            sources.cooperative.reload_if_changed(&certificate_metrics, || load_peer_tls(&config))
         {
             senders.peer_server.send_replace(Arc::new(server));
             senders.peer_client.send_replace(Arc::new(client));
         }
-        if let Some(server) = sources
-            .admin
-            .reload_if_changed(&certificate_metrics, || load_admin_tls(&config))
+        if let Some(server) =
+            sources.admin.reload_if_changed(&certificate_metrics, || load_admin_tls(&config))
         {
             senders.admin.send_replace(Arc::new(server));
         }

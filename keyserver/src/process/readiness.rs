@@ -12,10 +12,8 @@ pub(super) async fn update_readiness_on_role_change(
     mut wait_reason: watch::Receiver<Option<String>>,
 ) {
     loop {
-        let blocker = not_ready_reason(
-            &role.borrow_and_update(),
-            wait_reason.borrow_and_update().clone(),
-        );
+        let blocker =
+            not_ready_reason(&role.borrow_and_update(), wait_reason.borrow_and_update().clone());
         match blocker {
             Some(reason) => health.block_readiness("group", reason),
             None => health.unblock_readiness("group"),
@@ -54,12 +52,7 @@ mod tests {
             Some("no primary: ks-1 says: removed")
         );
         assert!(not_ready_reason(&Role::Joining, None).is_some());
-        let replica = Role::Replica {
-            primary: Some(crate::raft_types::KeyServerNode::default()),
-        };
-        assert_eq!(
-            not_ready_reason(&replica, Some("an old word".to_owned())),
-            None
-        );
+        let replica = Role::Replica { primary: Some(crate::raft_types::KeyServerNode::default()) };
+        assert_eq!(not_ready_reason(&replica, Some("an old word".to_owned())), None);
     }
 }

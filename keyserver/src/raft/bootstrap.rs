@@ -33,16 +33,11 @@ impl<A: Application> MembershipManager<A> {
         let peers = &self.handle.peers;
         peers.retain_connections(&self.configured_servers.peer_addresses());
         let others: Vec<InitialMember> = self.configured_servers.peers().cloned().collect();
-        let responses = join_all(
-            others
-                .iter()
-                .map(|it| peers.query_identity(&it.address, PEER_PROBE_TIMEOUT)),
-        )
-        .await;
-        if let Some(incarnation) = self
-            .handle
-            .join_requests
-            .recently_seen_cluster_id(runtime::clock::now())
+        let responses =
+            join_all(others.iter().map(|it| peers.query_identity(&it.address, PEER_PROBE_TIMEOUT)))
+                .await;
+        if let Some(incarnation) =
+            self.handle.join_requests.recently_seen_cluster_id(runtime::clock::now())
         {
             self.set_no_leader_reason(Some(format!(
                 "this data directory is empty, but a key server of Raft cluster {incarnation} contacted this one: waiting for the primary to add this key server"
@@ -137,20 +132,13 @@ mod tests {
     use super::*;
 
     fn member(name: &str) -> InitialMember {
-        InitialMember {
-            name: name.to_owned(),
-            address: format!("{name}.ks:9443"),
-            priority: 100,
-        }
+        InitialMember { name: name.to_owned(), address: format!("{name}.ks:9443"), priority: 100 }
     }
 
     fn empty_peer(node_id: NodeId, name: &str) -> Result<IdentityResponse, CallError> {
         Ok(IdentityResponse {
             node_id,
-            node: KeyServerNode {
-                name: name.to_owned(),
-                ..KeyServerNode::default()
-            },
+            node: KeyServerNode { name: name.to_owned(), ..KeyServerNode::default() },
             incarnation: None,
             initialised: false,
             founder: "ks-0".to_owned(),
@@ -182,23 +170,14 @@ mod tests {
         let formed = decision("ks-0", [empty_peer(1, "ks-1"), empty_peer(2, "ks-2")]);
         assert!(matches!(formed, BootstrapDecision::Initialize(members) if members.len() == 2));
         let second = decision("ks-1", [empty_peer(0, "ks-0"), empty_peer(2, "ks-2")]);
-        assert_eq!(
-            wait_reason(second),
-            "waiting for ks-0 to bootstrap the cluster"
-        );
+        assert_eq!(wait_reason(second), "waiting for ks-0 to bootstrap the cluster");
     }
 
     #[test]
     fn waits_for_unreachable_peers_and_names_them() {
         let message = wait_reason(decision("ks-0", [unreachable_peer(), unreachable_peer()]));
-        assert!(
-            message.contains("ks-1 (not connected: no such name), ks-2 ("),
-            "{message}"
-        );
-        wait_reason(decision(
-            "ks-0",
-            [empty_peer(1, "ks-1"), unreachable_peer()],
-        ));
+        assert!(message.contains("ks-1 (not connected: no such name), ks-2 ("), "{message}");
+        wait_reason(decision("ks-0", [empty_peer(1, "ks-1"), unreachable_peer()]));
     }
 
     #[test]
@@ -210,19 +189,14 @@ mod tests {
                 ..hello
             });
             let message = wait_reason(decision("ks-0", [unreachable_peer(), belongs]));
-            assert!(
-                message.contains("ks-2 belongs to an existing cluster"),
-                "{message}"
-            );
+            assert!(message.contains("ks-2 belongs to an existing cluster"), "{message}");
         }
     }
 
     #[test]
     fn does_not_bootstrap_when_configs_disagree_on_first_node() {
-        let other = empty_peer(1, "ks-1").map(|hello| IdentityResponse {
-            founder: "ks-1".to_owned(),
-            ..hello
-        });
+        let other = empty_peer(1, "ks-1")
+            .map(|hello| IdentityResponse { founder: "ks-1".to_owned(), ..hello });
         let message = wait_reason(decision("ks-0", [other, empty_peer(2, "ks-2")]));
         assert!(message.contains("names ks-1 first"), "{message}");
     }

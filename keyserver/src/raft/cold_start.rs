@@ -28,12 +28,7 @@ pub(super) async fn delay_elections_after_startup<A: Application>(handle: RaftHa
         let last_log_id = handle.store.last_log_id();
         let survey = collect_pre_votes(&handle, last_log_id).await;
         let waited = runtime::clock::now().duration_since(started);
-        let voters = handle
-            .membership()
-            .get_joint_config()
-            .iter()
-            .map(|it| it.len())
-            .min();
+        let voters = handle.membership().get_joint_config().iter().map(|it| it.len()).min();
         let allowed = survey.may_stand(voters.unwrap_or(0), |voter| match voter {
             PreVote::HasNewerLog => waited >= timing.voter_replacement,
             _ => waited >= timing.election_maximum * UNRESPONSIVE_VOTER_TIMEOUT_FACTOR,
@@ -41,8 +36,7 @@ pub(super) async fn delay_elections_after_startup<A: Application>(handle: RaftHa
         if allowed && survey.needs_unused_term() && !term_raised {
             term_raised = raise_term(&handle, last_log_id).await;
         }
-        raft.runtime_config()
-            .elect(allowed && (term_raised || !survey.needs_unused_term()));
+        raft.runtime_config().elect(allowed && (term_raised || !survey.needs_unused_term()));
         tokio::time::sleep(timing.heartbeat).await;
     }
     raft.runtime_config().elect(true);

@@ -28,16 +28,12 @@ impl ConfiguredKeyServers {
     /// Returns the name of the key server that bootstraps the cluster, or an empty string if no key
     /// server is configured.
     pub fn bootstrap_node_name(&self) -> &str {
-        self.initial_members
-            .first()
-            .map_or("", |member| member.name.as_str())
+        self.initial_members.first().map_or("", |member| member.name.as_str())
     }
 
     /// Returns whether `name` is a configured key server.
     pub fn contains(&self, name: &str) -> bool {
-        self.initial_members
-            .iter()
-            .any(|member| member.name == name)
+        self.initial_members.iter().any(|member| member.name == name)
     }
 
     /// Returns whether a key server with this name and Raft address may join the cluster.
@@ -72,10 +68,7 @@ impl ConfiguredKeyServers {
             let number: usize = ordinal.parse().ok()?;
             (number < MAX_KEY_SERVERS && number.to_string() == ordinal).then(|| set.to_owned())
         };
-        let suffix = self
-            .local_node
-            .raft_address
-            .strip_prefix(&self.local_node.name);
+        let suffix = self.local_node.raft_address.strip_prefix(&self.local_node.name);
         let suffix = suffix.filter(|suffix| suffix.starts_with('.'));
         set(name).is_some()
             && set(name) == set(&self.local_node.name)
@@ -84,9 +77,7 @@ impl ConfiguredKeyServers {
 
     /// Returns the configured key servers, excluding this node.
     pub fn peers(&self) -> impl Iterator<Item = &InitialMember> {
-        self.initial_members
-            .iter()
-            .filter(|member| member.name != self.local_node.name)
+        self.initial_members.iter().filter(|member| member.name != self.local_node.name)
     }
 
     /// Returns the Raft addresses of the configured key servers, excluding this node.
@@ -122,15 +113,8 @@ mod tests {
         for name in ["wan-ks-0", "wan-ks-1", "wan-ks-7", "other"] {
             assert!(set.allows_peer(name, &at(name)), "{name}");
         }
-        for name in [
-            "wan-ks-8",
-            "wan-ks-01",
-            "wan-ks-+1",
-            "wan-ks",
-            "foreign_peer",
-            "lan-ks-1",
-            "",
-        ] {
+        for name in ["wan-ks-8", "wan-ks-01", "wan-ks-+1", "wan-ks", "foreign_peer", "lan-ks-1", ""]
+        {
             assert!(!set.allows_peer(name, &at(name)), "{name}");
         }
         for address in [

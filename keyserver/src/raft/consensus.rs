@@ -99,24 +99,13 @@ impl<A: Application> Consensus<A> {
             ConsensusError::Listen { address, cause }
         })?;
         let is_cold_start = store.last_log_id().is_some();
-        let config = Config {
-            enable_elect: !is_cold_start,
-            ..build_openraft_config(&timing)?
-        };
-        let peers = PeerPool::new(
-            store.clone(),
-            settings.client_tls,
-            settings.connections_renewed,
-        );
+        let config = Config { enable_elect: !is_cold_start, ..build_openraft_config(&timing)? };
+        let peers = PeerPool::new(store.clone(), settings.client_tls, settings.connections_renewed);
         let (leader_contact_tx, leader_contact) = watch::channel(None);
         let node_id = store.node_id();
         let vote_tracker = Arc::new(VoteTracker::new(timing.election_maximum));
-        let network = Network::new(
-            peers.clone(),
-            node_id,
-            leader_contact.clone(),
-            vote_tracker.clone(),
-        );
+        let network =
+            Network::new(peers.clone(), node_id, leader_contact.clone(), vote_tracker.clone());
         let machine = StateMachine::new(application.clone(), store.clone());
         let raft = Raft::new(node_id, Arc::new(config), network, store.clone(), machine)
             .await
@@ -145,11 +134,8 @@ impl<A: Application> Consensus<A> {
             removals,
             timing,
         };
-        let service = Arc::new(RaftService::new(
-            handle.clone(),
-            leader_contact_tx,
-            settings.peers_rejected,
-        ));
+        let service =
+            Arc::new(RaftService::new(handle.clone(), leader_contact_tx, settings.peers_rejected));
         let lifetime = timing.connection_lifetime;
         let mut tasks = JoinSet::new();
         // Both wake on every Raft tick. Two tasks would also wake a second worker thread.
@@ -161,12 +147,7 @@ impl<A: Application> Consensus<A> {
         if is_cold_start {
             tasks.spawn(delay_elections_after_startup(handle.clone()));
         }
-        tasks.spawn(serve_raft_connections(
-            listener,
-            settings.server_tls,
-            service,
-            lifetime,
-        ));
+        tasks.spawn(serve_raft_connections(listener, settings.server_tls, service, lifetime));
         tasks
             .spawn(MembershipManager::new(handle.clone(), settings.signing_keys, removal_rx).run());
         tasks.spawn(limit_log_size(handle.clone()));
@@ -242,13 +223,8 @@ mod tests {
 
     #[test]
     fn rejects_inconsistent_timing() {
-        let timing = RaftTiming {
-            election_minimum: Duration::from_millis(100),
-            ..RaftTiming::default()
-        };
-        assert!(matches!(
-            build_openraft_config(&timing),
-            Err(ConsensusError::Timing(_))
-        ));
+        let timing =
+            RaftTiming { election_minimum: Duration::from_millis(100), ..RaftTiming::default() };
+        assert!(matches!(build_openraft_config(&timing), Err(ConsensusError::Timing(_))));
     }
 }

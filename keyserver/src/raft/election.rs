@@ -50,10 +50,8 @@ impl VoteTracker {
         };
         let decided = tokio::time::timeout_at(deadline.into(), election.wait_for(is_decided));
         let is_decided = decided.await.is_ok();
-        let (now, timeout) = (
-            runtime::clock::now(),
-            self.election_timeout * WITNESS_TIMEOUT_FACTOR,
-        );
+        let (now, timeout) =
+            (runtime::clock::now(), self.election_timeout * WITNESS_TIMEOUT_FACTOR);
         let mut withheld = lock(&self.withheld);
         if is_decided {
             *withheld = None;
@@ -72,8 +70,5 @@ pub(super) fn mark_witness(response: &mut VoteResponse<Types>, is_witness: bool)
 }
 
 pub(super) fn read_vote(response: &VoteResponse<Types>) -> Vote {
-    Vote {
-        granted: response.vote_granted,
-        is_witness: response.last_log_id.is_some(),
-    }
+    Vote { granted: response.vote_granted, is_witness: response.last_log_id.is_some() }
 }

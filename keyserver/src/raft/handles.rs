@@ -97,11 +97,7 @@ impl<A: Application> RaftHandle<A> {
     /// so it cannot rejoin with the same data directory. Fails unless this node is the leader.
     pub async fn remove_peer(&self, name: &str) -> Result<(), RemovalError> {
         let (reply, response) = oneshot::channel();
-        let removal = RemovalRequest {
-            name: name.to_owned(),
-            started: false,
-            reply,
-        };
+        let removal = RemovalRequest { name: name.to_owned(), started: false, reply };
         let sent = self.removals.send(removal).await;
         sent.map_err(|_| RemovalError::NotPrimary)?;
         match tokio::time::timeout(PEER_REMOVAL_TIMEOUT, response).await {

@@ -49,13 +49,8 @@ impl JoinRequests {
     /// Returns the addresses and names of the key servers that recently requested to join.
     pub(crate) fn recent_requesters(&self, now: Instant) -> Vec<(String, String)> {
         let inner = lock(&self.inner);
-        let recent = inner
-            .requests
-            .iter()
-            .filter(|(_, (at, _))| is_within_ttl(now, *at));
-        recent
-            .map(|(address, (_, name))| (address.clone(), name.clone()))
-            .collect()
+        let recent = inner.requests.iter().filter(|(_, (at, _))| is_within_ttl(now, *at));
+        recent.map(|(address, (_, name))| (address.clone(), name.clone())).collect()
     }
 
     /// Records that a node of an existing Raft cluster has contacted this key server.
@@ -97,10 +92,7 @@ mod tests {
         for number in 0..MAX_JOIN_REQUESTS + 5 {
             join_requests.record_join_request(start, node(number));
         }
-        assert_eq!(
-            join_requests.recent_requesters(start).len(),
-            MAX_JOIN_REQUESTS
-        );
+        assert_eq!(join_requests.recent_requesters(start).len(), MAX_JOIN_REQUESTS);
         join_requests.record_join_request(start + JOIN_REQUEST_TTL, node(0));
         assert_eq!(
             join_requests.recent_requesters(start + JOIN_REQUEST_TTL),

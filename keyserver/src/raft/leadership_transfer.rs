@@ -28,10 +28,7 @@ impl<A: Application> RaftHandle<A> {
             for server in &mut servers {
                 server.voter |= needs_vote;
             }
-            (
-                leadership::choose_successor(&servers, metrics.id)?,
-                needs_vote,
-            )
+            (leadership::choose_successor(&servers, metrics.id)?, needs_vote)
         };
         let transfer = self.transfer_leadership_to(id, needs_vote);
         tokio::time::timeout(timeout, transfer).await.ok()?
@@ -48,10 +45,7 @@ impl<A: Application> RaftHandle<A> {
         self.raft.trigger().transfer_leader(id).await.ok()?;
         let moved = |metrics: &Metrics| metrics.current_leader.is_some_and(|it| it != metrics.id);
         let wait = self.raft.wait(None);
-        let metrics = wait
-            .metrics(moved, "leadership was handed over")
-            .await
-            .ok()?;
+        let metrics = wait.metrics(moved, "leadership was handed over").await.ok()?;
         let leader = metrics.current_leader?;
         metrics.membership_config.get_node(&leader).cloned()
     }

@@ -98,12 +98,8 @@ pub(super) async fn serve_raft_connections<A: Application>(
         // Make room for the new handshake. This always succeeds, because any pending handshake can
         // be aborted.
         handshake_limiter.admit_connection(peer.ip());
-        let task = handshakes.spawn(accept_tls_connection(
-            stream,
-            peer,
-            tls.clone(),
-            service.clone(),
-        ));
+        let task =
+            handshakes.spawn(accept_tls_connection(stream, peer, tls.clone(), service.clone()));
         handshake_limiter.register_connection(peer.ip(), Arc::default(), task);
     }
 }
@@ -125,26 +121,16 @@ fn spawn_connection<A: Application>(
     // Mark the connection as busy, so that the connection limiter does not close it between
     // requests.
     usage.mark_busy();
-    let permit = ConnectionPermit {
-        limiter: limiter.clone(),
-        usage: usage.clone(),
-    };
-    let task = connections.spawn(serve_connection(
-        authenticated,
-        service.clone(),
-        lifetime,
-        permit,
-    ));
+    let permit = ConnectionPermit { limiter: limiter.clone(), usage: usage.clone() };
+    let task =
+        connections.spawn(serve_connection(authenticated, service.clone(), lifetime, permit));
     limiter.register_connection(peer.ip(), usage, task);
 }
 
 /// Counts a failed peer authentication, and logs at most one failure per second.
 fn record_auth_failure<A: Application>(service: &RaftService<A>, peer: SocketAddr, error: &str) {
     service.peers_rejected.inc();
-    match service
-        .rejection_log_limiter
-        .try_acquire(runtime::clock::now())
-    {
+    match service.rejection_log_limiter.try_acquire(runtime::clock::now()) {
         Some(left_out) => log_event!(&messages::PEER_UNAUTHORIZED, %peer, error, left_out),
         None => messages::PEER_UNAUTHORIZED.count(),
     }
@@ -183,11 +169,7 @@ async fn serve_connection<A: Application>(
     lifetime: Duration,
     permit: ConnectionPermit,
 ) {
-    let (stream, peer, tls) = (
-        authenticated.stream,
-        authenticated.peer,
-        &mut authenticated.tls,
-    );
+    let (stream, peer, tls) = (authenticated.stream, authenticated.peer, &mut authenticated.tls);
     let certificate_expiry =
         certificates::peer_certificate_expiry(stream.get_ref().1.peer_certificates());
     let (mut reader, mut writer) = tokio::io::split(stream);
@@ -340,9 +322,6 @@ mod tests {
         assert_eq!(requested, Some(Duration::ZERO));
         let (closed, requested) = measure_expiry(LONG, SHORT, false).await;
         assert_eq!(closed, SHORT);
-        assert_eq!(
-            requested, None,
-            "certificate expiry must not trigger a renewal request"
-        );
+        assert_eq!(requested, None, "certificate expiry must not trigger a renewal request");
     }
 }

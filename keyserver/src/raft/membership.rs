@@ -71,11 +71,7 @@ impl<A: Application> MembershipManager<A> {
                 }
                 Ok(true) => self.reconcile().await,
             };
-            let delay = if run_again {
-                Duration::ZERO
-            } else {
-                RECONCILE_INTERVAL
-            };
+            let delay = if run_again { Duration::ZERO } else { RECONCILE_INTERVAL };
             tokio::select! {
                 () = tokio::time::sleep(delay) => {}
                 // Queue a request to remove a key server. The channel never closes, because
@@ -101,9 +97,7 @@ impl<A: Application> MembershipManager<A> {
         }
         if matches!(role, Role::Replica { primary: Some(_) }) {
             self.set_no_leader_reason(None);
-            self.handle
-                .peers
-                .retain_connections(&self.peer_addresses(false));
+            self.handle.peers.retain_connections(&self.peer_addresses(false));
         } else {
             self.diagnose_missing_primary().await;
         }
@@ -113,13 +107,11 @@ impl<A: Application> MembershipManager<A> {
     /// Sets what this key server reports about itself when it polls its peers. With
     /// `wants_to_join`, each poll also requests to join the Raft cluster.
     pub(super) fn update_advertised_node_info(&self, wants_to_join: bool) {
-        self.handle
-            .peers
-            .set_advertised_node_info(AdvertisedNodeInfo {
-                node: self.configured_servers.local_node.clone(),
-                newcomer: wants_to_join,
-                signing_keys: self.signing_keys.borrow().clone(),
-            });
+        self.handle.peers.set_advertised_node_info(AdvertisedNodeInfo {
+            node: self.configured_servers.local_node.clone(),
+            newcomer: wants_to_join,
+            signing_keys: self.signing_keys.borrow().clone(),
+        });
     }
 
     pub(super) fn set_no_leader_reason(&self, what: Option<String>) {
@@ -143,15 +135,11 @@ impl<A: Application> MembershipManager<A> {
         let nodes = membership.nodes();
         addresses.extend(nodes.map(|(_, node)| node.raft_address.clone()));
         if include_joining {
-            let removed: BTreeSet<&str> = iter_removed_nodes(&membership)
-                .map(|retired| retired.name.as_str())
-                .collect();
+            let removed: BTreeSet<&str> =
+                iter_removed_nodes(&membership).map(|retired| retired.name.as_str()).collect();
             // Ignore a join request from a removed key server, unless that server is in the
             // configuration.
-            let recent = self
-                .handle
-                .join_requests
-                .recent_requesters(runtime::clock::now());
+            let recent = self.handle.join_requests.recent_requesters(runtime::clock::now());
             addresses.extend(recent.into_iter().filter_map(|(address, name)| {
                 (self.configured_servers.contains(&name) || !removed.contains(name.as_str()))
                     .then_some(address)
@@ -169,12 +157,7 @@ impl<A: Application> MembershipManager<A> {
     ) -> Vec<Result<IdentityResponse, CallError>> {
         let peers = &self.handle.peers;
         peers.retain_connections(addresses);
-        join_all(
-            addresses
-                .iter()
-                .map(|it| peers.query_identity(it, PEER_PROBE_TIMEOUT)),
-        )
-        .await
+        join_all(addresses.iter().map(|it| peers.query_identity(it, PEER_PROBE_TIMEOUT))).await
     }
 
     /// Probes the peers to determine why there is no primary (Raft leader), and publishes the
@@ -248,9 +231,7 @@ impl<A: Application> MembershipManager<A> {
         };
         let node = &hello.node;
         membership.nodes().any(known)
-            || self
-                .configured_servers
-                .allows_peer(&node.name, &node.raft_address)
+            || self.configured_servers.allows_peer(&node.name, &node.raft_address)
     }
 
     /// Works on the oldest request to remove a key server, making at most one Raft membership
@@ -282,11 +263,7 @@ impl<A: Application> MembershipManager<A> {
 
     fn membership(&self) -> Membership {
         let metrics = self.handle.raft.metrics();
-        metrics
-            .borrow_watched()
-            .membership_config
-            .membership()
-            .clone()
+        metrics.borrow_watched().membership_config.membership().clone()
     }
 
     fn build_cluster_view(
@@ -296,8 +273,7 @@ impl<A: Application> MembershipManager<A> {
     ) -> ClusterView {
         let now = runtime::clock::now();
         let responding: BTreeSet<NodeId> = responses.iter().map(|hello| hello.node_id).collect();
-        self.unreachable_since
-            .retain(|id, _| !responding.contains(id));
+        self.unreachable_since.retain(|id, _| !responding.contains(id));
         for (id, _) in membership.nodes() {
             if !responding.contains(id) {
                 self.unreachable_since.entry(*id).or_insert(now);
@@ -344,8 +320,7 @@ impl<A: Application> MembershipManager<A> {
                 let mut voters = view.voters.clone();
                 voters.remove(&lost);
                 voters.insert(successor);
-                raft.change_membership(ChangeMembers::ReplaceAllVoters(voters), false)
-                    .await
+                raft.change_membership(ChangeMembers::ReplaceAllVoters(voters), false).await
             }
             MembershipStep::Remove(id) => change(ChangeMembers::RemoveNodes([id].into())).await,
             MembershipStep::SetVoters(voters) => {
@@ -355,10 +330,7 @@ impl<A: Application> MembershipManager<A> {
                 change(ChangeMembers::SetNodes([(id, node)].into())).await
             }
             MembershipStep::Retire(retired) => {
-                change(ChangeMembers::SetNodes(build_removed_nodes_update(
-                    view, retired,
-                )))
-                .await
+                change(ChangeMembers::SetNodes(build_removed_nodes_update(view, retired))).await
             }
         };
         // Log a failed membership change and continue. If this node lost leadership, the next

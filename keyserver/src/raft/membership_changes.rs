@@ -52,10 +52,7 @@ impl ClusterView {
         let own = self.nodes.get(&self.own_id).into_iter();
         let others = self.nodes.iter().filter(|(id, _)| **id != self.own_id);
         let mut all: Vec<RemovedNode> = Vec::new();
-        for retired in own
-            .chain(others.map(|(_, node)| node))
-            .flat_map(|node| &node.retired)
-        {
+        for retired in own.chain(others.map(|(_, node)| node)).flat_map(|node| &node.retired) {
             if !all.contains(retired) {
                 all.push(retired.clone());
             }
@@ -64,10 +61,7 @@ impl ClusterView {
     }
 
     fn is_removed_node(&self, id: NodeId) -> bool {
-        self.nodes
-            .values()
-            .flat_map(|node| &node.retired)
-            .any(|retired| retired.node_id == id)
+        self.nodes.values().flat_map(|node| &node.retired).any(|retired| retired.node_id == id)
     }
 
     fn node_names(&self) -> BTreeSet<&str> {
@@ -148,9 +142,7 @@ pub fn next_removal_step(
     view: &ClusterView,
     name: &str,
 ) -> Result<Option<MembershipStep>, RemovalBlocker> {
-    let responding = view
-        .reachable_nodes_if_quorum()
-        .ok_or(RemovalBlocker::NoMajority)?;
+    let responding = view.reachable_nodes_if_quorum().ok_or(RemovalBlocker::NoMajority)?;
     if view.joint {
         return Ok(Some(MembershipStep::FinishJoint));
     }
@@ -169,13 +161,8 @@ pub fn next_removal_step(
     }
     if !view.is_removed_node(id) {
         let mut retired = view.removed_nodes();
-        retired.push(RemovedNode {
-            node_id: id,
-            name: name.to_owned(),
-        });
-        return Ok(Some(MembershipStep::Retire(truncate_removed_nodes(
-            retired,
-        ))));
+        retired.push(RemovedNode { node_id: id, name: name.to_owned() });
+        return Ok(Some(MembershipStep::Retire(truncate_removed_nodes(retired))));
     }
     Ok(Some(MembershipStep::Remove(id)))
 }
@@ -188,12 +175,8 @@ fn choose_voters_excluding(
     name: &str,
 ) -> BTreeSet<NodeId> {
     let is_retained = |id: &NodeId| view.nodes.get(id).is_some_and(|node| node.name != name);
-    let mut candidates: Vec<NodeId> = view
-        .voters
-        .iter()
-        .copied()
-        .filter(|id| is_retained(id) && *id != view.own_id)
-        .collect();
+    let mut candidates: Vec<NodeId> =
+        view.voters.iter().copied().filter(|id| is_retained(id) && *id != view.own_id).collect();
     candidates.sort_by_key(|id| {
         let priority = view.nodes.get(id).map_or(0, |node| node.priority);
         (!responding.contains(id), std::cmp::Reverse(priority), *id)
@@ -202,10 +185,7 @@ fn choose_voters_excluding(
     candidates.extend(learners.into_iter().filter(is_retained));
     let possible = candidates.len() + 1;
     let desired = desired_voter_count(view.node_names().len().saturating_sub(1));
-    let size = [5, 3, 1]
-        .into_iter()
-        .find(|size| *size <= possible.min(desired))
-        .unwrap_or(1);
+    let size = [5, 3, 1].into_iter().find(|size| *size <= possible.min(desired)).unwrap_or(1);
     let mut voters: BTreeSet<NodeId> = candidates.into_iter().take(size - 1).collect();
     voters.insert(view.own_id);
     voters
@@ -234,10 +214,8 @@ fn plan_node_join(view: &ClusterView, responding: &BTreeSet<NodeId>) -> Option<M
         same.map(|(id, _)| *id).collect()
     };
     for hello in &view.responses {
-        let previous_ids: Vec<NodeId> = named(&hello.node.name)
-            .into_iter()
-            .filter(|id| *id != hello.node_id)
-            .collect();
+        let previous_ids: Vec<NodeId> =
+            named(&hello.node.name).into_iter().filter(|id| *id != hello.node_id).collect();
         if previous_ids.iter().any(|id| responding.contains(id)) {
             // Skip a peer if another live node has the same name. This is a misconfiguration. A
             // name may only be reused after the old node has lost its volume.
@@ -249,10 +227,7 @@ fn plan_node_join(view: &ClusterView, responding: &BTreeSet<NodeId>) -> Option<M
             if view.is_removed_node(hello.node_id) || full {
                 continue;
             }
-            return Some(MembershipStep::AddLearner(
-                hello.node_id,
-                hello.node.clone(),
-            ));
+            return Some(MembershipStep::AddLearner(hello.node_id, hello.node.clone()));
         }
         let Some(lost) = previous_ids.first() else {
             continue;
@@ -261,10 +236,7 @@ fn plan_node_join(view: &ClusterView, responding: &BTreeSet<NodeId>) -> Option<M
             return Some(MembershipStep::Remove(*lost));
         }
         if view.caught_up.contains(&hello.node_id) {
-            return Some(MembershipStep::ReplaceVoter {
-                lost: *lost,
-                successor: hello.node_id,
-            });
+            return Some(MembershipStep::ReplaceVoter { lost: *lost, successor: hello.node_id });
         }
     }
     None
@@ -277,10 +249,7 @@ fn plan_node_update(view: &ClusterView) -> Option<MembershipStep> {
         // node has just responded at that address.
         (!known.eq_ignoring_removed_nodes(&hello.node) && known.name == hello.node.name).then(
             || {
-                let node = KeyServerNode {
-                    retired: known.retired.clone(),
-                    ..hello.node.clone()
-                };
+                let node = KeyServerNode { retired: known.retired.clone(), ..hello.node.clone() };
                 MembershipStep::UpdateNode(hello.node_id, node)
             },
         )
@@ -308,9 +277,7 @@ fn plan_voter_replacement(
     responding: &BTreeSet<NodeId>,
 ) -> Option<MembershipStep> {
     let lost = view.voters.iter().find(|id| {
-        view.unreachable_for
-            .get(id)
-            .is_some_and(|silent| *silent >= view.voter_replacement)
+        view.unreachable_for.get(id).is_some_and(|silent| *silent >= view.voter_replacement)
     })?;
     let substitute = *list_promotable_learners(view, responding).first()?;
     let mut voters = view.voters.clone();

@@ -61,9 +61,7 @@ impl<A: Application> RaftHandle<A> {
                 tokio::time::timeout(remaining, self.propose_locally_if_primary(command)).await;
             written.unwrap_or_else(|_| unknown("timed out waiting for a majority"))
         } else {
-            let (leader, node) = self
-                .leader()
-                .filter(|(id, _)| *id != self.store.node_id())?;
+            let (leader, node) = self.leader().filter(|(id, _)| *id != self.store.node_id())?;
             let (address, request) = (&node.raft_address, PeerRequest::Propose(command));
             match self
                 .peers
@@ -102,10 +100,9 @@ impl<A: Application> RaftHandle<A> {
         command: CommandBytes,
     ) -> Result<AppliedCommand, ProposalFailure> {
         match self.raft.client_write(command).await {
-            Ok(written) => Ok(AppliedCommand {
-                index: written.log_id.index(),
-                outcome: written.data,
-            }),
+            Ok(written) => {
+                Ok(AppliedCommand { index: written.log_id.index(), outcome: written.data })
+            }
             Err(RaftError::APIError(ClientWriteError::ForwardToLeader(_))) => {
                 Err(ProposalFailure::NotLeader)
             }

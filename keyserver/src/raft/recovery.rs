@@ -50,9 +50,7 @@ impl<A: Application> RaftHandle<A> {
         let peers = membership.nodes().filter(|(id, _)| **id != own_id);
         addresses.extend(peers.map(|(_, node)| node.raft_address.clone()));
         let timeout = self.timing.election_maximum * 2;
-        let queries = addresses
-            .iter()
-            .map(|it| self.peers.query_identity(it, timeout));
+        let queries = addresses.iter().map(|it| self.peers.query_identity(it, timeout));
         let responses = Vec::from_iter(join_all(queries).await.into_iter().flatten());
 
         let responds = |id| id == own_id || responses.iter().any(|it| it.node_id == id);

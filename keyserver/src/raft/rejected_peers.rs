@@ -56,9 +56,7 @@ impl RejectedKeyServers {
     pub fn recently_rejected_peers(&self, now: Instant) -> Vec<RejectedKeyServer> {
         let rejected = lock(&self.rejected);
         let recent = rejected.values().filter(|(at, _)| is_within_ttl(now, *at));
-        recent
-            .map(|(_, foreign_peer)| foreign_peer.clone())
-            .collect()
+        recent.map(|(_, foreign_peer)| foreign_peer.clone()).collect()
     }
 }
 
@@ -85,24 +83,12 @@ mod tests {
         assert!(foreign_peers.record_rejection(start, foreign_peer("ks-2", 1)));
         let later = start + REJECTED_PEER_TTL / 2;
         assert!(!foreign_peers.record_rejection(later, foreign_peer("ks-2", 1)));
-        assert!(
-            foreign_peers.record_rejection(later, foreign_peer("ks-2", 2)),
-            "another volume"
-        );
-        assert_eq!(
-            foreign_peers.recently_rejected_peers(later),
-            [foreign_peer("ks-2", 2)]
-        );
-        assert_eq!(
-            foreign_peers.recently_rejected_peers(later + REJECTED_PEER_TTL),
-            []
-        );
+        assert!(foreign_peers.record_rejection(later, foreign_peer("ks-2", 2)), "another volume");
+        assert_eq!(foreign_peers.recently_rejected_peers(later), [foreign_peer("ks-2", 2)]);
+        assert_eq!(foreign_peers.recently_rejected_peers(later + REJECTED_PEER_TTL), []);
         for number in 0..MAX_REJECTED_PEERS + 5 {
             foreign_peers.record_rejection(later, foreign_peer(&format!("ks-{number}"), 1));
         }
-        assert_eq!(
-            foreign_peers.recently_rejected_peers(later).len(),
-            MAX_REJECTED_PEERS
-        );
+        assert_eq!(foreign_peers.recently_rejected_peers(later).len(), MAX_REJECTED_PEERS);
     }
 }

@@ -36,9 +36,9 @@ impl fmt::Display for Role {
         match self {
             Self::Joining => formatter.write_str("joining"),
             Self::Primary { term, .. } => write!(formatter, "primary of term {term}"),
-            Self::Replica {
-                primary: Some(primary),
-            } => write!(formatter, "replica of {}", primary.name),
+            Self::Replica { primary: Some(primary) } => {
+                write!(formatter, "replica of {}", primary.name)
+            }
             Self::Replica { primary: None } => formatter.write_str("replica without a primary"),
         }
     }

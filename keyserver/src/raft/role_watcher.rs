@@ -62,11 +62,7 @@ pub(super) async fn watch_role<A: Application>(
             let has_lease =
                 is_sole_voter || acknowledged.is_some_and(|at| at.elapsed() < lease * 2);
             match confirmed {
-                Some((term, index)) if has_lease => Role::Primary {
-                    term,
-                    index,
-                    required_resets,
-                },
+                Some((term, index)) if has_lease => Role::Primary { term, index, required_resets },
                 _ => {
                     confirmed = None;
                     Role::Replica { primary: None }

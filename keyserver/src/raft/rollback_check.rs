@@ -19,10 +19,7 @@ impl<A: Application> RaftHandle<A> {
         let mut election = self.vote_tracker.election.subscribe();
         let decided = election.wait_for(|it| it.verdict(&self.candidate(term)).is_some());
         let _ = tokio::time::timeout(self.timing.heartbeat, decided).await;
-        election
-            .borrow()
-            .verdict(&self.candidate(term))
-            .unwrap_or_default()
+        election.borrow().verdict(&self.candidate(term)).unwrap_or_default()
     }
 
     /// Asks the voters again whether they follow this node. Returns `None` if too few say so.
@@ -55,13 +52,8 @@ impl<A: Application> RaftHandle<A> {
         let (own_id, timeout) = (self.store.node_id(), self.timing.election_minimum);
         let others = membership.nodes().filter(|(id, _)| **id != own_id);
         let calls = others.map(async |(&id, node)| {
-            let call = self.peers.call(
-                &node.raft_address,
-                TrafficClass::Control,
-                id,
-                request(),
-                timeout,
-            );
+            let call =
+                self.peers.call(&node.raft_address, TrafficClass::Control, id, request(), timeout);
             (id, call.await.ok())
         });
         join_all(calls).await
@@ -72,12 +64,7 @@ impl<A: Application> RaftHandle<A> {
     }
 
     fn candidate(&self, term: u64) -> Candidate {
-        describe_candidate(
-            self.store.node_id(),
-            &self.membership(),
-            &self.application,
-            term,
-        )
+        describe_candidate(self.store.node_id(), &self.membership(), &self.application, term)
     }
 }
 

@@ -77,9 +77,7 @@ impl<A: Application> RaftService<A> {
             incarnation,
             signing_keys: foreign.signing_keys.clone(),
         };
-        self.handle
-            .rejected_peers
-            .record_rejection(runtime::clock::now(), foreign_peer)
+        self.handle.rejected_peers.record_rejection(runtime::clock::now(), foreign_peer)
     }
 
     /// Records a join request if the configuration allows the sender to join.
@@ -93,9 +91,7 @@ impl<A: Application> RaftService<A> {
             )
         };
         if address_allowed {
-            self.handle
-                .join_requests
-                .record_join_request(runtime::clock::now(), joining.node);
+            self.handle.join_requests.record_join_request(runtime::clock::now(), joining.node);
         } else if !peer_allowed {
             self.peers_rejected.inc();
             if self.record_rejected_peer(&joining, None) {
@@ -110,11 +106,8 @@ impl<A: Application> RaftService<A> {
         let metrics = self.handle.raft.metrics();
         let metrics = metrics.borrow_watched();
         if let Some(node) = metrics.membership_config.get_node(&sender) {
-            let counter = self
-                .handle
-                .peers
-                .traffic_counters()
-                .get_or_create_counter(&node.raft_address);
+            let counter =
+                self.handle.peers.traffic_counters().get_or_create_counter(&node.raft_address);
             counter.record_received(received);
             counter.record_sent(sent);
         }
@@ -189,14 +182,10 @@ impl<A: Application> RaftService<A> {
                         "the Raft log has diverged and will be discarded",
                     ));
                 }
-                let reply = raft
-                    .append_entries(request)
-                    .await
-                    .map_err(build_raft_stopped_error)?;
+                let reply = raft.append_entries(request).await.map_err(build_raft_stopped_error)?;
                 if !matches!(reply, AppendEntriesResponse::HigherVote(_)) {
                     let at = runtime::clock::now();
-                    self.leader_contact
-                        .send_replace(Some(LeaderContact { at, leader: sender }));
+                    self.leader_contact.send_replace(Some(LeaderContact { at, leader: sender }));
                 }
                 PeerResponse::Append(reply)
             }
@@ -206,11 +195,9 @@ impl<A: Application> RaftService<A> {
                 super::election::mark_witness(&mut response, is_witness);
                 PeerResponse::Vote(response)
             }
-            PeerRequest::PreVote(vote) => PeerResponse::PreVote(
-                raft.pre_vote(vote)
-                    .await
-                    .map_err(build_raft_stopped_error)?,
-            ),
+            PeerRequest::PreVote(vote) => {
+                PeerResponse::PreVote(raft.pre_vote(vote).await.map_err(build_raft_stopped_error)?)
+            }
             PeerRequest::TransferLeader(request) => {
                 let term = request.from_leader().leader_id.term;
                 self.handle
@@ -305,14 +292,8 @@ impl<A: Application> RaftService<A> {
             meta: chunk.meta,
             snapshot: SnapshotBytes::new(std::mem::take(&mut *bytes)),
         };
-        let installed = self
-            .handle
-            .raft
-            .install_full_snapshot(chunk.vote, snapshot)
-            .await;
-        Ok(PeerResponse::Snapshot(Some(
-            installed.map_err(build_raft_stopped_error)?,
-        )))
+        let installed = self.handle.raft.install_full_snapshot(chunk.vote, snapshot).await;
+        Ok(PeerResponse::Snapshot(Some(installed.map_err(build_raft_stopped_error)?)))
     }
 }
 

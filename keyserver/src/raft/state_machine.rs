@@ -77,12 +77,7 @@ pub struct StateMachine<A> {
 impl<A: Application> StateMachine<A> {
     /// Creates a state machine with no entries applied. openraft then restores the latest snapshot.
     pub fn new(application: A, store: Store) -> Self {
-        Self {
-            application,
-            store,
-            applied: None,
-            membership: StoredMembership::default(),
-        }
+        Self { application, store, applied: None, membership: StoredMembership::default() }
     }
 }
 
@@ -145,10 +140,7 @@ impl<A: Application> RaftStateMachine<Types> for StateMachine<A> {
     }
 
     async fn get_current_snapshot(&mut self) -> Result<Option<Snapshot>, io::Error> {
-        Ok(self
-            .store
-            .read_snapshot()?
-            .map(|(meta, snapshot)| Snapshot { meta, snapshot }))
+        Ok(self.store.read_snapshot()?.map(|(meta, snapshot)| Snapshot { meta, snapshot }))
     }
 }
 
@@ -164,12 +156,7 @@ impl RaftSnapshotBuilder<Types> for SnapshotBuilder {
 
     async fn build_snapshot(&mut self) -> Result<Snapshot, io::Error> {
         let snapshot = self.contents.clone().map_err(io::Error::other)?;
-        self.store
-            .save_snapshot(&self.meta, snapshot.clone())
-            .await?;
-        Ok(Snapshot {
-            meta: self.meta.clone(),
-            snapshot,
-        })
+        self.store.save_snapshot(&self.meta, snapshot.clone()).await?;
+        Ok(Snapshot { meta: self.meta.clone(), snapshot })
     }
 }

@@ -52,10 +52,7 @@ impl RunnerHandle {
     /// Submits an admin request and waits until it is committed or rejected.
     pub(crate) async fn submit(&self, request: AdminRequest) -> AdminRequestResult {
         let committed = self.call(|runner, handle| runner.start_admin_request(handle, request));
-        committed
-            .await?
-            .await
-            .map_err(|_| build_shutting_down_error())?
+        committed.await?.await.map_err(|_| build_shutting_down_error())?
     }
 }
 
@@ -72,9 +69,7 @@ impl RaftHandle {
     /// known or this key server is the primary.
     pub(crate) fn primary_admin_address(&self) -> Option<String> {
         match &*self.role.borrow() {
-            Role::Replica {
-                primary: Some(primary),
-            } => Some(primary.admin_address.clone()),
+            Role::Replica { primary: Some(primary) } => Some(primary.admin_address.clone()),
             Role::Replica { primary: None } | Role::Primary { .. } | Role::Joining => None,
         }
     }
@@ -96,10 +91,7 @@ impl Runner {
     ) -> oneshot::Receiver<AdminRequestResult> {
         let (reply, outcome) = oneshot::channel();
         let now = runtime::clock::now();
-        match self
-            .core
-            .handle_admin_request(now, request, &mut entropy::fill)
-        {
+        match self.core.handle_admin_request(now, request, &mut entropy::fill) {
             Ok(ticket) => drop(self.pending_changes.insert(ticket, reply)),
             Err(error) => drop(reply.send(Err(error.to_body(handle.primary_admin_address())))),
         }

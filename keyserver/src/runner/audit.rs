@@ -109,12 +109,7 @@ impl AuditLog {
                 let protocol = gdoi.then_some("GDOI");
                 log_event!(message, group, identity, registration = format!("{registration_id:016x}"), %remote, ?sender_ids, protocol);
             }
-            AuditEvent::RegisteredWithoutQuorum {
-                group,
-                identity,
-                remote,
-                sender_ids,
-            } => {
+            AuditEvent::RegisteredWithoutQuorum { group, identity, remote, sender_ids } => {
                 self.record_registration_end(
                     now,
                     &remote,
@@ -128,27 +123,18 @@ impl AuditLog {
             }
             AuditEvent::QuorumLost => log_event!(message),
             AuditEvent::QuorumRestored { members } => log_event!(message, members),
-            AuditEvent::Suspended {
-                duration: suspended_for,
-            } => log_event!(message, seconds = suspended_for.as_secs()),
+            AuditEvent::Suspended { duration: suspended_for } => {
+                log_event!(message, seconds = suspended_for.as_secs())
+            }
             AuditEvent::KeysReset { group } => log_event!(message, group),
             AuditEvent::EvictionReapplied { group, identity } => {
                 log_event!(message, group, identity)
             }
-            AuditEvent::MemberAhead {
-                group,
-                registration_id,
-                ahead,
-            } => {
+            AuditEvent::MemberAhead { group, registration_id, ahead } => {
                 let registration = format!("{registration_id:016x}");
                 log_event!(message, group, registration, seconds = ahead.as_secs());
             }
-            AuditEvent::RegistrationDenied {
-                group,
-                identity,
-                remote,
-                cause,
-            } => {
+            AuditEvent::RegistrationDenied { group, identity, remote, cause } => {
                 self.record_registration_end(now, &remote, RegistrationResult::Rejected, |span| {
                     span.set_attribute("getvpn.group", group.clone());
                     span.set_attribute("getvpn.identity", identity.clone());
@@ -161,11 +147,7 @@ impl AuditLog {
             AuditEvent::Authenticated { identity, remote } => {
                 log_event!(message, identity, %remote)
             }
-            AuditEvent::Rejected {
-                remote,
-                identity,
-                reason,
-            } => self.record_rejected_message(
+            AuditEvent::Rejected { remote, identity, reason } => self.record_rejected_message(
                 now,
                 message,
                 remote,
@@ -173,11 +155,7 @@ impl AuditLog {
                 reason.label(),
                 &reason,
             ),
-            AuditEvent::RejectedGdoi {
-                remote,
-                identity,
-                reason,
-            } => self.record_rejected_message(
+            AuditEvent::RejectedGdoi { remote, identity, reason } => self.record_rejected_message(
                 now,
                 message,
                 remote,
@@ -185,29 +163,14 @@ impl AuditLog {
                 reason.label(),
                 &reason,
             ),
-            AuditEvent::Left {
-                group,
-                identity,
-                remote,
-                ..
+            AuditEvent::Left { group, identity, remote, .. }
+            | AuditEvent::CertificateExpired { group, identity, remote } => {
+                log_event!(message, group, identity, %remote)
             }
-            | AuditEvent::CertificateExpired {
-                group,
-                identity,
-                remote,
-            } => log_event!(message, group, identity, %remote),
-            AuditEvent::Removed {
-                group,
-                registration_ids,
-            } => log_event!(message, group, members = registration_ids.len()),
-            AuditEvent::Rekeyed {
-                group,
-                reason,
-                message_id,
-                members,
-                datagrams,
-                evicted,
-            } => {
+            AuditEvent::Removed { group, registration_ids } => {
+                log_event!(message, group, members = registration_ids.len())
+            }
+            AuditEvent::Rekeyed { group, reason, message_id, members, datagrams, evicted } => {
                 let evicted = (!evicted.is_empty()).then(|| evicted.join(", "));
                 log_event!(
                     message,
@@ -220,24 +183,14 @@ impl AuditLog {
                 );
                 let key = (group, message_id);
                 let proposed = self.rekeys_proposed.finish(&key).map(|(at, ())| at);
-                let committed = CommittedRekey {
-                    proposed_at: proposed,
-                    reason,
-                    datagrams,
-                };
+                let committed = CommittedRekey { proposed_at: proposed, reason, datagrams };
                 self.rekeys.start(now, key, committed);
             }
-            AuditEvent::Acknowledged {
-                group,
-                registration_id,
-                message_id,
-            } => {
+            AuditEvent::Acknowledged { group, registration_id, message_id } => {
                 let registration = format!("{registration_id:016x}");
                 log_event!(message, group, registration, message_id);
                 if let Some(elapsed) = self.rekeys.elapsed(now, &(group, message_id)) {
-                    self.metrics
-                        .acknowledgement_seconds
-                        .observe(elapsed.as_secs_f64());
+                    self.metrics.acknowledgement_seconds.observe(elapsed.as_secs_f64());
                 }
             }
             AuditEvent::Delivered {
@@ -259,13 +212,7 @@ impl AuditLog {
                 }
                 log_event!(message, group, message_id, addressed, silent);
                 if own && silent > 0 {
-                    log_event!(
-                        &messages::REKEY_UNCONFIRMED,
-                        group,
-                        message_id,
-                        addressed,
-                        silent
-                    );
+                    log_event!(&messages::REKEY_UNCONFIRMED, group, message_id, addressed, silent);
                 }
                 self.trace_rekey(now, (group, message_id), addressed, silent, result);
             }
@@ -278,17 +225,9 @@ impl AuditLog {
                 });
                 log_event!(message, group, %error);
             }
-            AuditEvent::SigningKeyNeeded {
-                group_id,
-                group,
-                algorithm,
-            } => {
+            AuditEvent::SigningKeyNeeded { group_id, group, algorithm } => {
                 log_event!(message, group, ?algorithm);
-                return Some(SigningKeyRequest {
-                    group_id,
-                    group,
-                    algorithm,
-                });
+                return Some(SigningKeyRequest { group_id, group, algorithm });
             }
         }
         None
@@ -328,9 +267,7 @@ impl AuditLog {
         describe: impl FnOnce(&Span<'_>),
     ) {
         if let Some(elapsed) = self.registrations.elapsed(now, remote) {
-            let label = ResultLabel {
-                result: result.label(),
-            };
+            let label = ResultLabel { result: result.label() };
             let seconds = self.metrics.registration_seconds.get_or_create(&label);
             seconds.observe(elapsed.as_secs_f64());
         }
@@ -346,10 +283,7 @@ impl AuditLog {
         describe: impl FnOnce(&Span<'_>),
     ) {
         let started = self.registrations.finish(remote).map(|(at, ())| at);
-        let proposed = self
-            .registrations_proposed
-            .finish(remote)
-            .map(|(at, ())| at);
+        let proposed = self.registrations_proposed.finish(remote).map(|(at, ())| at);
         // A member that reuses its IKE SA for another group skips the handshake, so no start time
         // was recorded. In that case, start the trace span when the registration was proposed to
         // Raft.
@@ -395,9 +329,6 @@ impl AuditLog {
     }
 
     fn count_rejection(&self, reason: &'static str) {
-        self.metrics
-            .registration_rejected
-            .get_or_create(&ReasonLabel { reason })
-            .inc();
+        self.metrics.registration_rejected.get_or_create(&ReasonLabel { reason }).inc();
     }
 }

@@ -21,10 +21,7 @@ pub(super) struct StartTimes<K, V = ()> {
 
 impl<K, V> Default for StartTimes<K, V> {
     fn default() -> Self {
-        Self {
-            entries: BTreeMap::new(),
-            last_sweep: None,
-        }
+        Self { entries: BTreeMap::new(), last_sweep: None }
     }
 }
 
@@ -32,17 +29,13 @@ impl<K: Ord, V> StartTimes<K, V> {
     /// Records an operation's start time and an associated value. Does nothing if the key already
     /// has an unexpired entry.
     pub(super) fn start(&mut self, now: Instant, key: K, value: V) {
-        if self
-            .elapsed(now, &key)
-            .is_some_and(|age| age >= MAX_OPERATION_AGE)
-        {
+        if self.elapsed(now, &key).is_some_and(|age| age >= MAX_OPERATION_AGE) {
             self.entries.remove(&key);
         }
         let due = |swept| now.duration_since(swept) >= MIN_CLEANUP_INTERVAL;
         if self.entries.len() >= MAX_TRACKED_OPERATIONS && self.last_sweep.is_none_or(due) {
             self.last_sweep = Some(now);
-            self.entries
-                .retain(|_, (at, _)| now.duration_since(*at) < MAX_OPERATION_AGE);
+            self.entries.retain(|_, (at, _)| now.duration_since(*at) < MAX_OPERATION_AGE);
         }
         if self.entries.len() < MAX_TRACKED_OPERATIONS {
             self.entries.entry(key).or_insert((now, value));
@@ -94,9 +87,6 @@ mod tests {
         start_times.start(later, 7, ());
         assert_eq!(start_times.elapsed(later, &7), Some(MAX_OPERATION_AGE / 2));
         start_times.start(start + MAX_OPERATION_AGE, 7, ());
-        assert_eq!(
-            start_times.elapsed(start + MAX_OPERATION_AGE, &7),
-            Some(Duration::ZERO)
-        );
+        assert_eq!(start_times.elapsed(start + MAX_OPERATION_AGE, &7), Some(Duration::ZERO));
     }
 }

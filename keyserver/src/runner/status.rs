@@ -51,10 +51,7 @@ fn is_reachable(metrics: &Metrics, id: NodeId) -> bool {
 pub(super) fn collect_peer_traffic_stats(handle: &RaftHandle) -> Vec<(String, TrafficStats)> {
     let metrics = handle.raft.metrics();
     let metrics = metrics.borrow_watched();
-    let (nodes, traffic) = (
-        metrics.membership_config.nodes(),
-        handle.peers.traffic_counters(),
-    );
+    let (nodes, traffic) = (metrics.membership_config.nodes(), handle.peers.traffic_counters());
     nodes
         .filter(|(id, _)| **id != metrics.id)
         .map(|(_, node)| (node.name.clone(), traffic.stats(&node.raft_address)))
@@ -65,9 +62,7 @@ impl Runner {
     /// Returns the status of every group.
     pub(super) fn group_statuses(&self, now: Instant) -> Vec<GroupStatus> {
         let names = self.core.group_names().into_iter();
-        names
-            .filter_map(|name| self.core.group_status(now, &name))
-            .collect()
+        names.filter_map(|name| self.core.group_status(now, &name)).collect()
     }
 
     /// Returns the status of this key server.
@@ -83,24 +78,16 @@ impl Runner {
                 let address = own.map(|node| node.admin_address.clone());
                 (ServerRole::Primary, Some(self.name.clone()), address)
             }
-            Role::Replica {
-                primary: Some(node),
-            } => (
-                ServerRole::Secondary,
-                Some(node.name),
-                Some(node.admin_address),
-            ),
+            Role::Replica { primary: Some(node) } => {
+                (ServerRole::Secondary, Some(node.name), Some(node.admin_address))
+            }
             Role::Replica { primary: None } | Role::Joining => (ServerRole::NoQuorum, None, None),
         };
         let is_primary = role == ServerRole::Primary;
         let cluster_id = handle.store.identity().incarnation;
         let peer = |(&id, node): (&NodeId, &KeyServerNode)| {
             let stats = handle.peers.traffic_counters().stats(&node.raft_address);
-            let lag = if id == metrics.id {
-                0
-            } else {
-                replication_lag(&metrics, id)
-            };
+            let lag = if id == metrics.id { 0 } else { replication_lag(&metrics, id) };
             PeerStatus {
                 name: node.name.clone(),
                 address: node.raft_address.clone(),
@@ -149,10 +136,7 @@ fn list_rejected_peers(
     now: Instant,
 ) -> Vec<RefusedPeer> {
     let own = core.signing_key_fingerprints();
-    let rejected = handle
-        .rejected_peers
-        .recently_rejected_peers(now)
-        .into_iter();
+    let rejected = handle.rejected_peers.recently_rejected_peers(now).into_iter();
     let rejected = rejected.map(|foreign_peer| RefusedPeer {
         reason: describe_rejection(&foreign_peer, &own),
         name: foreign_peer.name,
@@ -181,11 +165,7 @@ fn describe_rejection(foreign_peer: &RejectedKeyServer, own: &SigningKeyFingerpr
         "its data directory comes from another group of key servers or from a restored backup (Raft cluster {incarnation})"
     );
     for (group, ours) in own {
-        if let Some(theirs) = foreign_peer
-            .signing_keys
-            .get(group)
-            .filter(|it| *it != ours)
-        {
+        if let Some(theirs) = foreign_peer.signing_keys.get(group).filter(|it| *it != ours) {
             reason.push_str(&format!(
                 "; it signs rekeys of `{group}` with {theirs}, this one with {ours}"
             ));
@@ -210,8 +190,7 @@ mod tests {
     fn rejection_reason_lists_differing_signing_keys() {
         let keys = |voice: &str| {
             let keys = [("data", "sha256:cc"), ("voice", voice)];
-            keys.map(|(group, key)| (group.to_owned(), key.to_owned()))
-                .into()
+            keys.map(|(group, key)| (group.to_owned(), key.to_owned())).into()
         };
         let foreign_peer = RejectedKeyServer {
             name: "ks-2".to_owned(),
@@ -226,10 +205,7 @@ mod tests {
             "{reason}"
         );
         assert!(!describe_rejection(&foreign_peer, &keys("sha256:bb")).contains("signs"));
-        let unconfigured = RejectedKeyServer {
-            incarnation: None,
-            ..foreign_peer
-        };
+        let unconfigured = RejectedKeyServer { incarnation: None, ..foreign_peer };
         let reason = describe_rejection(&unconfigured, &keys("sha256:aa"));
         assert_eq!(reason, "the configuration names no such key server");
     }

@@ -18,10 +18,7 @@ pub(super) struct VolumeMonitor {
 
 impl VolumeMonitor {
     pub(super) fn new(directory: PathBuf) -> Self {
-        Self {
-            directory,
-            warned: false,
-        }
+        Self { directory, warned: false }
     }
 
     /// Updates the disk space metrics. Logs one warning each time the free space becomes low.

@@ -120,13 +120,7 @@ impl StoreFile {
         lock: Option<DirectoryLock>,
     ) -> Result<(Self, RecoveredState), StorageError> {
         let header = read_header(&database, &path, &sealing_key)?;
-        let file = Self {
-            database,
-            sealing_key,
-            path,
-            identity: header.identity,
-            _lock: lock,
-        };
+        let file = Self { database, sealing_key, path, identity: header.identity, _lock: lock };
         let recovered =
             run_db_operation(&file.path, "checking the store", || file.verify_records())?;
         Ok((file, recovered))
@@ -222,9 +216,7 @@ impl StoreFile {
                         log.retain(|_, _| false)?;
                         state.remove(format::COMMITTED_LOG_ID_RECORD)?;
                         state.remove(format::PURGED_LOG_ID_RECORD)?;
-                        transaction
-                            .open_table(SNAPSHOT_TABLE)?
-                            .retain(|_, _| false)?;
+                        transaction.open_table(SNAPSHOT_TABLE)?.retain(|_, _| false)?;
                     }
                     StoreChange::Identity(identity) => {
                         let mut header = transaction.open_table(HEADER_TABLE)?;
@@ -245,28 +237,19 @@ impl StoreFile {
             let Some(sealed) = state.get(name)? else {
                 return Ok(None);
             };
-            Ok(Some(self.decrypt_record(
-                "state",
-                name.as_bytes(),
-                sealed.value(),
-            )?))
+            Ok(Some(self.decrypt_record("state", name.as_bytes(), sealed.value())?))
         };
         let position = |name| -> Result<_, DbError> {
             let position = record(name)?.map(|encoded| raft_layout::decode(&encoded));
-            Ok(position
-                .transpose()
-                .map_err(|error| self.build_corruption_error(error))?)
+            Ok(position.transpose().map_err(|error| self.build_corruption_error(error))?)
         };
         let vote = record(format::VOTE_RECORD)?.map(|encoded| raft_layout::decode(&encoded));
         let evictions = record(format::EVICTIONS_RECORD)?.map(|bytes| postcard::from_bytes(&bytes));
-        let evictions = evictions
-            .transpose()
-            .map_err(|error| self.build_corruption_error(error))?;
+        let evictions =
+            evictions.transpose().map_err(|error| self.build_corruption_error(error))?;
         let mut recovered = RecoveredState {
             evictions: evictions.unwrap_or_default(),
-            vote: vote
-                .transpose()
-                .map_err(|error| self.build_corruption_error(error))?,
+            vote: vote.transpose().map_err(|error| self.build_corruption_error(error))?,
             committed: position(format::COMMITTED_LOG_ID_RECORD)?,
             purged: position(format::PURGED_LOG_ID_RECORD)?,
             last: None,
@@ -277,9 +260,7 @@ impl StoreFile {
             let (index, sealed) = row?;
             let index = index.value();
             let entry = self.decode_entry(index, sealed.value())?;
-            let expected = recovered
-                .last
-                .map_or(index, |last| last.index().saturating_add(1));
+            let expected = recovered.last.map_or(index, |last| last.index().saturating_add(1));
             if index != expected {
                 let message = format!("log entry {expected} is missing before entry {index}");
                 return Err(self.build_corruption_error(message).into());
@@ -304,10 +285,8 @@ impl StoreFile {
     }
 
     fn encrypt_record(&self, table: &str, key: &[u8], plaintext: &[u8]) -> Vec<u8> {
-        self.sealing_key.seal(
-            &format::build_associated_data(self.identity.node_id, table, key),
-            plaintext,
-        )
+        self.sealing_key
+            .seal(&format::build_associated_data(self.identity.node_id, table, key), plaintext)
     }
 
     fn decrypt_record(
@@ -317,10 +296,7 @@ impl StoreFile {
         sealed: &[u8],
     ) -> Result<Zeroizing<Vec<u8>>, StorageError> {
         self.sealing_key
-            .open(
-                &format::build_associated_data(self.identity.node_id, table, key),
-                sealed,
-            )
+            .open(&format::build_associated_data(self.identity.node_id, table, key), sealed)
             .map_err(|_| {
                 let key = std::str::from_utf8(key).map_or_else(|_| hex::encode(key), str::to_owned);
                 self.build_corruption_error(format!(

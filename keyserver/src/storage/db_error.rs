@@ -38,10 +38,7 @@ pub(super) fn run_db_operation<T>(
         Ok(Ok(value)) => Ok(value),
         Ok(Err(DbError::Redb(error))) => Err(convert_redb_error(path, action, error)),
         Ok(Err(DbError::Storage(error))) => Err(error),
-        Err(panic) => Err(build_corruption_error(
-            path,
-            &extract_panic_message(&*panic),
-        )),
+        Err(panic) => Err(build_corruption_error(path, &extract_panic_message(&*panic))),
     }
 }
 
@@ -54,17 +51,11 @@ fn extract_panic_message(panic: &(dyn Any + Send)) -> String {
 }
 
 pub(super) fn build_unrecognized_file_error(path: &Path, what: &str) -> StorageError {
-    StorageError::Foreign {
-        path: path.to_owned(),
-        what: what.to_owned(),
-    }
+    StorageError::Foreign { path: path.to_owned(), what: what.to_owned() }
 }
 
 pub(super) fn build_corruption_error(path: &Path, what: &str) -> StorageError {
-    StorageError::Corrupt {
-        path: path.to_owned(),
-        what: what.to_owned(),
-    }
+    StorageError::Corrupt { path: path.to_owned(), what: what.to_owned() }
 }
 
 pub(super) fn build_file_setup_error(
@@ -72,11 +63,7 @@ pub(super) fn build_file_setup_error(
     action: &'static str,
     error: &io::Error,
 ) -> StorageError {
-    StorageError::Environment {
-        path: path.to_owned(),
-        action,
-        cause: error.to_string(),
-    }
+    StorageError::Environment { path: path.to_owned(), action, cause: error.to_string() }
 }
 
 pub(super) fn build_disk_error(
@@ -85,15 +72,10 @@ pub(super) fn build_disk_error(
     error: &io::Error,
 ) -> StorageError {
     match error.kind() {
-        io::ErrorKind::StorageFull | io::ErrorKind::QuotaExceeded => StorageError::DiskFull {
-            path: path.to_owned(),
-            cause: error.to_string(),
-        },
-        _ => StorageError::Disk {
-            path: path.to_owned(),
-            action,
-            cause: error.to_string(),
-        },
+        io::ErrorKind::StorageFull | io::ErrorKind::QuotaExceeded => {
+            StorageError::DiskFull { path: path.to_owned(), cause: error.to_string() }
+        }
+        _ => StorageError::Disk { path: path.to_owned(), action, cause: error.to_string() },
     }
 }
 
@@ -107,10 +89,6 @@ fn convert_redb_error(path: &Path, action: &'static str, error: redb::Error) -> 
         redb::Error::TableDoesNotExist(table) => {
             build_corruption_error(path, &format!("table {table} is missing"))
         }
-        other => StorageError::Disk {
-            path: path.to_owned(),
-            action,
-            cause: other.to_string(),
-        },
+        other => StorageError::Disk { path: path.to_owned(), action, cause: other.to_string() },
     }
 }

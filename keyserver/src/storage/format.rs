@@ -72,9 +72,7 @@ impl Header {
     }
 
     pub(super) fn parse(bytes: &[u8]) -> Result<Self, HeaderError> {
-        let (magic, rest) = bytes
-            .split_first_chunk::<8>()
-            .ok_or(HeaderError::BadMagic)?;
+        let (magic, rest) = bytes.split_first_chunk::<8>().ok_or(HeaderError::BadMagic)?;
         if magic != MAGIC {
             return Err(HeaderError::BadMagic);
         }
@@ -134,10 +132,7 @@ mod tests {
     fn header_round_trips() {
         assert_eq!(Header::parse(&header().encode()), Ok(header()));
         let fresh = Header {
-            identity: NodeIdentity {
-                incarnation: None,
-                ..header().identity
-            },
+            identity: NodeIdentity { incarnation: None, ..header().identity },
             ..header()
         };
         assert_eq!(Header::parse(&fresh.encode()), Ok(fresh));
@@ -150,10 +145,7 @@ mod tests {
         damaged[20] ^= 1;
         assert_eq!(Header::parse(&damaged), Err(HeaderError::Damaged));
         assert_eq!(Header::parse(&good[..30]), Err(HeaderError::Damaged));
-        assert_eq!(
-            Header::parse(b"SQLite format 3\0"),
-            Err(HeaderError::BadMagic)
-        );
+        assert_eq!(Header::parse(b"SQLite format 3\0"), Err(HeaderError::BadMagic));
         let mut other = good;
         other[11] = 3;
         assert_eq!(Header::parse(&other), Err(HeaderError::Newer(3)));

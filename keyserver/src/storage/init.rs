@@ -29,11 +29,7 @@ pub(super) fn create_store_file(
     if let Err(error) = std::fs::remove_file(&temporary)
         && error.kind() != io::ErrorKind::NotFound
     {
-        return Err(build_file_setup_error(
-            &temporary,
-            "remove an unfinished store",
-            &error,
-        ));
+        return Err(build_file_setup_error(&temporary, "remove an unfinished store", &error));
     }
     let identity = NodeIdentity {
         node_id: u64::from_be_bytes(runtime::entropy::bytes()).max(1),
@@ -43,11 +39,7 @@ pub(super) fn create_store_file(
         let database = create_redb_builder().create(&temporary)?;
         let mut transaction = database.begin_write()?;
         transaction.set_quick_repair(true);
-        write_header(
-            &mut transaction.open_table(HEADER_TABLE)?,
-            &identity,
-            sealing_key,
-        )?;
+        write_header(&mut transaction.open_table(HEADER_TABLE)?, &identity, sealing_key)?;
         transaction.open_table(LOG_TABLE)?;
         transaction.open_table(STATE_TABLE)?;
         transaction.open_table(SNAPSHOT_TABLE)?;
@@ -66,9 +58,7 @@ pub(super) fn create_store_file(
 /// Returns the redb builder with the settings used for every store.
 pub(super) fn create_redb_builder() -> redb::Builder {
     let mut builder = redb::Builder::new();
-    builder
-        .set_cache_size(DATABASE_CACHE_BYTES)
-        .set_check_integrity_on_open(true);
+    builder.set_cache_size(DATABASE_CACHE_BYTES).set_check_integrity_on_open(true);
     builder
 }
 
@@ -127,11 +117,9 @@ pub(super) fn read_header(
             HeaderError::BadMagic => {
                 build_unrecognized_file_error(path, "the header has the wrong magic number")
             }
-            HeaderError::Newer(found) => StorageError::NewerFormat {
-                path: path.to_owned(),
-                found,
-                known: FORMAT_VERSION,
-            },
+            HeaderError::Newer(found) => {
+                StorageError::NewerFormat { path: path.to_owned(), found, known: FORMAT_VERSION }
+            }
             HeaderError::Older(found) => build_unrecognized_file_error(
                 path,
                 &format!("a store in format {found}, which only an unreleased version wrote"),
@@ -167,17 +155,10 @@ pub(super) fn write_header(
     identity: &NodeIdentity,
     sealing_key: &SealingKey,
 ) -> Result<(), redb::StorageError> {
-    let plain = Header {
-        identity: *identity,
-        sealing_key: sealing_key.id(),
-    }
-    .encode();
+    let plain = Header { identity: *identity, sealing_key: sealing_key.id() }.encode();
     let context =
         format::build_associated_data(identity.node_id, "header", SEALED_HEADER_RECORD.as_bytes());
     table.insert(PLAIN_HEADER_RECORD, plain.as_slice())?;
-    table.insert(
-        SEALED_HEADER_RECORD,
-        sealing_key.seal(&context, &plain).as_slice(),
-    )?;
+    table.insert(SEALED_HEADER_RECORD, sealing_key.seal(&context, &plain).as_slice())?;
     Ok(())
 }

@@ -38,8 +38,7 @@ impl RaftLogReader<Types> for Store {
         start: u64,
         end: u64,
     ) -> Result<Vec<Entry>, io::Error> {
-        self.try_get_log_entries(start..end.min(start.saturating_add(MAX_ENTRIES_PER_READ)))
-            .await
+        self.try_get_log_entries(start..end.min(start.saturating_add(MAX_ENTRIES_PER_READ))).await
     }
 
     async fn read_vote(&mut self) -> Result<Option<Vote>, io::Error> {
@@ -52,10 +51,7 @@ impl RaftLogStorage<Types> for Store {
 
     async fn get_log_state(&mut self) -> Result<LogState<Types>, io::Error> {
         let (last_purged_log_id, last_log_id) = self.purged_and_last_log_ids();
-        Ok(LogState {
-            last_purged_log_id,
-            last_log_id,
-        })
+        Ok(LogState { last_purged_log_id, last_log_id })
     }
 
     async fn get_log_reader(&mut self) -> Self {

@@ -41,9 +41,7 @@ pub struct DecryptError;
 impl SealingKey {
     /// Creates a key from 32 uniformly random bytes.
     pub fn new(bytes: [u8; 32]) -> Self {
-        Self {
-            bytes: Zeroizing::new(bytes),
-        }
+        Self { bytes: Zeroizing::new(bytes) }
     }
 
     /// Reads the store's master key from a file of 64 hexadecimal digits. Surrounding whitespace is
@@ -51,17 +49,11 @@ impl SealingKey {
     ///
     /// Fails with [`StorageError::SealingKey`], which never includes the file's contents.
     pub fn from_file(path: &Path) -> Result<Self, StorageError> {
-        let key_error = |what: String| StorageError::SealingKey {
-            path: path.to_owned(),
-            what,
-        };
+        let key_error = |what: String| StorageError::SealingKey { path: path.to_owned(), what };
         let text = runtime::text::read(path).map_err(|error| key_error(error.to_string()))?;
         let digits = text.trim();
         if digits.len() != 64 {
-            return Err(key_error(format!(
-                "the file has {} characters",
-                digits.len()
-            )));
+            return Err(key_error(format!("the file has {} characters", digits.len())));
         }
         let mut bytes = [0; 32];
         hex::decode_to_slice(digits, &mut bytes)
@@ -86,13 +78,7 @@ impl SealingKey {
         let salt: [u8; SALT_LEN] = runtime::entropy::bytes();
         let sealed = self
             .derive_record_cipher(&salt)
-            .encrypt(
-                &Nonce::default(),
-                Payload {
-                    msg: plaintext,
-                    aad: context,
-                },
-            )
+            .encrypt(&Nonce::default(), Payload { msg: plaintext, aad: context })
             .expect("AES-GCM accepts every length below 64 GiB");
         let mut out = Vec::with_capacity(1 + SALT_LEN + sealed.len());
         out.push(RECORD_FORMAT_VERSION);
@@ -110,13 +96,7 @@ impl SealingKey {
             return Err(DecryptError);
         }
         self.derive_record_cipher(salt)
-            .decrypt(
-                &Nonce::default(),
-                Payload {
-                    msg: sealed,
-                    aad: context,
-                },
-            )
+            .decrypt(&Nonce::default(), Payload { msg: sealed, aad: context })
             .map(Zeroizing::new)
             .map_err(|_| DecryptError)
     }
@@ -157,10 +137,7 @@ mod tests {
     fn sealed_record_round_trips() {
         let sealed = key().seal(b"log 5", b"a command");
         assert_eq!(sealed.len(), 9 + 49);
-        assert_eq!(
-            key().open(b"log 5", &sealed).expect("authentic").as_slice(),
-            b"a command"
-        );
+        assert_eq!(key().open(b"log 5", &sealed).expect("authentic").as_slice(), b"a command");
     }
 
     #[test]
@@ -174,11 +151,7 @@ mod tests {
         for bit in 0..sealed.len() * 8 {
             let mut damaged = sealed.clone();
             damaged[bit / 8] ^= 1 << (bit % 8);
-            assert_eq!(
-                key().open(b"log 5", &damaged),
-                Err(DecryptError),
-                "bit {bit}"
-            );
+            assert_eq!(key().open(b"log 5", &damaged), Err(DecryptError), "bit {bit}");
         }
     }
 

@@ -134,10 +134,7 @@ impl Store {
             }
             None => {}
         }
-        let identity = NodeIdentity {
-            incarnation: Some(incarnation),
-            ..identity
-        };
+        let identity = NodeIdentity { incarnation: Some(incarnation), ..identity };
         self.write(vec![StoreChange::Identity(identity)]).await?;
         self.lock_cache().identity = identity;
         Ok(())
@@ -193,10 +190,7 @@ impl Store {
         // that ID now with an empty write. Otherwise the transaction that discards the log would
         // also store the ID, which would refer to a discarded entry.
         self.write(Vec::new()).await?;
-        let changes = vec![
-            StoreChange::DiscardLog,
-            self.encode_evictions_record(evictions)?,
-        ];
+        let changes = vec![StoreChange::DiscardLog, self.encode_evictions_record(evictions)?];
         self.write(changes).await
     }
 
@@ -209,9 +203,7 @@ impl Store {
         membership: Membership,
         min_term: u64,
     ) -> Result<(), StorageError> {
-        let next_term = self
-            .vote()
-            .map_or(0, |vote| vote.leader_id.term.saturating_add(1));
+        let next_term = self.vote().map_or(0, |vote| vote.leader_id.term.saturating_add(1));
         let (term, node_id) = (min_term.max(next_term), self.node_id());
         let index = self.last_log_id().map_or(0, |last| last.index() + 1);
         let entry = Entry {
@@ -223,10 +215,7 @@ impl Store {
                 name: VOTE_RECORD,
                 record: raft_layout::encode(&Vote::new(term, node_id)),
             },
-            StoreChange::Entry {
-                index,
-                record: raft_layout::encode(&entry),
-            },
+            StoreChange::Entry { index, record: raft_layout::encode(&entry) },
         ])
         .await
     }
@@ -238,18 +227,14 @@ impl Store {
 
     /// Replaces the member bans that the next process reapplies.
     pub(crate) async fn save_evictions(&self, evictions: &[Eviction]) -> Result<(), StorageError> {
-        self.write(vec![self.encode_evictions_record(evictions)?])
-            .await
+        self.write(vec![self.encode_evictions_record(evictions)?]).await
     }
 
     fn encode_evictions_record(&self, evictions: &[Eviction]) -> Result<StoreChange, StorageError> {
         let record = postcard::to_stdvec(evictions);
         let record = record
             .map_err(|error| build_corruption_error(self.shared.file.path(), &error.to_string()))?;
-        Ok(StoreChange::State {
-            name: EVICTIONS_RECORD,
-            record: Zeroizing::new(record),
-        })
+        Ok(StoreChange::State { name: EVICTIONS_RECORD, record: Zeroizing::new(record) })
     }
 
     pub(super) fn vote(&self) -> Option<Vote> {
@@ -269,11 +254,7 @@ impl Store {
 
     pub(super) async fn save_vote(&self, vote: &Vote) -> Result<(), StorageError> {
         let record = raft_layout::encode(vote);
-        self.write(vec![StoreChange::State {
-            name: VOTE_RECORD,
-            record,
-        }])
-        .await?;
+        self.write(vec![StoreChange::State { name: VOTE_RECORD, record }]).await?;
         self.lock_cache().vote = Some(*vote);
         Ok(())
     }
@@ -306,11 +287,7 @@ impl Store {
         let release = Box::new(move || {
             let mut cache = lock(&shared);
             for index in indexes {
-                if cache
-                    .pending
-                    .get(&index)
-                    .is_some_and(|(sequence, _)| *sequence == append)
-                {
+                if cache.pending.get(&index).is_some_and(|(sequence, _)| *sequence == append) {
                     cache.pending.remove(&index);
                 }
             }
@@ -322,11 +299,7 @@ impl Store {
     }
 
     pub(super) async fn truncate_from(&self, index: u64) -> Result<(), StorageError> {
-        if self
-            .lock_cache()
-            .last
-            .is_none_or(|last| last.index() < index)
-        {
+        if self.lock_cache().last.is_none_or(|last| last.index() < index) {
             return Ok(());
         }
         let previous = match index.checked_sub(1) {
@@ -348,10 +321,7 @@ impl Store {
         let record = raft_layout::encode(&through);
         let index = through.index();
         self.write(vec![
-            StoreChange::State {
-                name: PURGED_LOG_ID_RECORD,
-                record,
-            },
+            StoreChange::State { name: PURGED_LOG_ID_RECORD, record },
             StoreChange::PurgeThrough { index },
         ])
         .await?;
@@ -375,11 +345,8 @@ impl Store {
             if first > last {
                 return Ok(Vec::new());
             }
-            let recent: Vec<Entry> = cache
-                .pending
-                .range(first..=last)
-                .map(|(_, (_, entry))| entry.clone())
-                .collect();
+            let recent: Vec<Entry> =
+                cache.pending.range(first..=last).map(|(_, (_, entry))| entry.clone()).collect();
             (first, last, recent)
         };
         let entries = match recent.first().map(|entry| entry.log_id.index()) {
@@ -411,10 +378,7 @@ impl Store {
         changes: Vec<StoreChange>,
     ) -> oneshot::Receiver<Result<(), StorageError>> {
         let (sender, receiver) = oneshot::channel();
-        self.send_to_writer(WriterRequest::Write {
-            changes,
-            done: WriteCompletion::Reply(sender),
-        });
+        self.send_to_writer(WriterRequest::Write { changes, done: WriteCompletion::Reply(sender) });
         receiver
     }
 

@@ -51,10 +51,9 @@ impl DiskOperation {
     /// Returns this operation with a write truncated to its first half.
     fn torn(&self) -> Self {
         match self {
-            Self::Write { offset, bytes } => Self::Write {
-                offset: *offset,
-                bytes: bytes[..bytes.len() / 2].to_vec(),
-            },
+            Self::Write { offset, bytes } => {
+                Self::Write { offset: *offset, bytes: bytes[..bytes.len() / 2].to_vec() }
+            }
             Self::SetLength(_) | Self::Sync => self.clone(),
         }
     }
@@ -72,10 +71,7 @@ struct Recording {
 
 impl RecordingDisk {
     fn new(contents: Vec<u8>) -> Self {
-        Self(Arc::new(Mutex::new(Recording {
-            contents,
-            operations: Vec::new(),
-        })))
+        Self(Arc::new(Mutex::new(Recording { contents, operations: Vec::new() })))
     }
 
     fn recording(&self) -> MutexGuard<'_, Recording> {
@@ -122,10 +118,7 @@ impl StorageBackend for RecordingDisk {
     }
 
     fn write(&self, offset: u64, data: &[u8]) -> io::Result<()> {
-        self.perform(DiskOperation::Write {
-            offset: to_usize(offset),
-            bytes: data.to_vec(),
-        });
+        self.perform(DiskOperation::Write { offset: to_usize(offset), bytes: data.to_vec() });
         Ok(())
     }
 }
@@ -140,9 +133,7 @@ fn open(disk: &RecordingDisk, directory: &Path) -> Result<Store, StorageError> {
     let lock = DirectoryLock::try_acquire(directory)?;
     let path = directory.join("memory");
     let database = run_db_operation(&path, "opening the store", || {
-        create_redb_builder()
-            .create_with_backend(disk.clone())
-            .map_err(Into::into)
+        create_redb_builder().create_with_backend(disk.clone()).map_err(Into::into)
     })?;
     let (file, recovered) = StoreFile::from_database(database, path, sealing_key(), Some(lock))?;
     Store::from_file(file, recovered)
@@ -221,10 +212,7 @@ async fn store_is_durable_and_atomic_after_power_loss_at_any_point() {
     checkpoint(&store);
     // The committed log ID is persisted with the next write.
     store.save_committed_log_id(Some(log_id(3, 9)));
-    let meta = SnapshotMeta {
-        last_log_id: Some(log_id(3, 9)),
-        ..SnapshotMeta::default()
-    };
+    let meta = SnapshotMeta { last_log_id: Some(log_id(3, 9)), ..SnapshotMeta::default() };
     let snapshot = SnapshotBytes::new(vec![8; 10_000]);
     let saved = store.save_snapshot(&meta, snapshot).await;
     saved.expect("a snapshot");

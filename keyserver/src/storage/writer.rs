@@ -33,10 +33,7 @@ pub(super) enum WriteCompletion {
 /// A request to the storage writer thread.
 pub(super) enum WriterRequest {
     /// Writes `changes` durably, then signals `done`.
-    Write {
-        changes: Vec<StoreChange>,
-        done: WriteCompletion,
-    },
+    Write { changes: Vec<StoreChange>, done: WriteCompletion },
     /// The ID of the last committed Raft log entry. It is buffered until the next write or until
     /// shutdown.
     Committed(Zeroizing<Vec<u8>>),
@@ -54,19 +51,11 @@ pub(super) struct WriterHandle {
 pub(super) fn spawn(file: Arc<StoreFile>) -> std::io::Result<WriterHandle> {
     let (queue, receiver) = std::sync::mpsc::channel();
     let (failure_sender, failure) = watch::channel(None);
-    let writer = Writer {
-        file,
-        committed: None,
-        failure: failure_sender,
-    };
+    let writer = Writer { file, committed: None, failure: failure_sender };
     let thread = std::thread::Builder::new()
         .name("store-writer".to_owned())
         .spawn(move || writer.run(&receiver))?;
-    Ok(WriterHandle {
-        queue,
-        failure,
-        thread,
-    })
+    Ok(WriterHandle { queue, failure, thread })
 }
 
 struct Writer {
@@ -107,10 +96,7 @@ impl Writer {
         completions: &mut Vec<WriteCompletion>,
     ) {
         match operation {
-            WriterRequest::Write {
-                changes: more,
-                done,
-            } => {
+            WriterRequest::Write { changes: more, done } => {
                 changes.extend(more);
                 completions.push(done);
             }
@@ -120,10 +106,7 @@ impl Writer {
 
     fn commit(&mut self, mut changes: Vec<StoreChange>, completions: Vec<WriteCompletion>) {
         if let Some(record) = self.committed.take() {
-            changes.push(StoreChange::State {
-                name: COMMITTED_LOG_ID_RECORD,
-                record,
-            });
+            changes.push(StoreChange::State { name: COMMITTED_LOG_ID_RECORD, record });
         }
         let failed = self.failure.borrow().clone();
         let result = match failed {

@@ -53,9 +53,7 @@ fn detects_certificates_that_members_would_reject() {
     let intermediate = Ca::signed_by(ca_params("middle"), key(), &root).expect("an authority");
     let leaf_key = key();
     let issue = |params: CertificateParams| {
-        let certificate = params
-            .signed_by(&leaf_key, &intermediate)
-            .expect("a certificate");
+        let certificate = params.signed_by(&leaf_key, &intermediate).expect("a certificate");
         certificate.pem()
     };
     let (good, intermediate_pem, root_pem) = (issue(params(NAME)), intermediate.pem(), root.pem());
@@ -63,40 +61,20 @@ fn detects_certificates_that_members_would_reject() {
     expired.not_after = rcgen::date_time_ymd(2020, 1, 1);
 
     let output = check(&path, &[&good, &intermediate_pem], &leaf_key, &root_pem);
-    assert!(
-        output.contains("are usable") && !output.contains("reject"),
-        "{output}"
-    );
-    assert!(
-        output.contains("ike.key: this key file is world-readable"),
-        "{output}"
-    );
+    assert!(output.contains("are usable") && !output.contains("reject"), "{output}");
+    assert!(output.contains("ike.key: this key file is world-readable"), "{output}");
     let output = check(&path, &[&good], &leaf_key, &root_pem);
-    assert!(
-        output.contains("warning: members that trust only"),
-        "{output}"
-    );
+    assert!(output.contains("warning: members that trust only"), "{output}");
     let other = issue(params("ks.example"));
     for (chain, key, expected) in [
-        (
-            vec![&good, &intermediate_pem],
-            &key(),
-            "the private key does not match",
-        ),
+        (vec![&good, &intermediate_pem], &key(), "the private key does not match"),
         (vec![&intermediate_pem, &good], &leaf_key, "wrong order"),
-        (
-            vec![&issue(expired), &intermediate_pem],
-            &leaf_key,
-            "expired on 2020-01-01",
-        ),
+        (vec![&issue(expired), &intermediate_pem], &leaf_key, "expired on 2020-01-01"),
         (vec![&other, &intermediate_pem], &leaf_key, "ks.example"),
     ] {
         let chain: Vec<&str> = chain.into_iter().map(String::as_str).collect();
         let output = check(&path, &chain, key, &root_pem);
-        assert!(
-            output.starts_with("refused") && output.contains(expected),
-            "{expected}: {output}"
-        );
+        assert!(output.starts_with("refused") && output.contains(expected), "{expected}: {output}");
         assert!(output.contains("ike.pem"), "{output}");
     }
     let output = check(&path, &[&root_pem], root.key(), &root_pem);
@@ -106,8 +84,5 @@ fn detects_certificates_that_members_would_reject() {
     let both = by_key.replace("psk.yaml", &format!("psk.yaml, {files}"));
     std::fs::write(&path, both).expect("written");
     let output = check(&path, &[&other, &intermediate_pem], &leaf_key, &root_pem);
-    assert!(
-        output.contains("warning: members without a pre-shared key"),
-        "{output}"
-    );
+    assert!(output.contains("warning: members without a pre-shared key"), "{output}");
 }

@@ -106,18 +106,11 @@ async fn credentials_not_yet_trusted_by_peers_cause_no_outage() {
     retry_until("every key server counts failed handshakes", async || {
         propose_everywhere(&cluster, &mut expected).await;
         let counts = [0, 1, 2].map(|index| cluster.node(index).rejected.get());
-        counts
-            .iter()
-            .all(|count| *count >= 20)
-            .then_some(())
-            .ok_or(counts)
+        counts.iter().all(|count| *count >= 20).then_some(()).ok_or(counts)
     })
     .await;
     cluster.wait_until_applied(&expected).await;
-    assert_eq!(
-        (cluster.wait_for_primary().await, term(&cluster, primary)),
-        (primary, before)
-    );
+    assert_eq!((cluster.wait_for_primary().await, term(&cluster, primary)), (primary, before));
     assert_eq!(
         cluster.node(primary).renewed.get(),
         0,
@@ -131,10 +124,8 @@ async fn credentials_not_yet_trusted_by_peers_cause_no_outage() {
         client.send_replace(client_tls(&files));
     }
     let renewed = |index: usize| cluster.node(index).renewed.get() > 0;
-    wait_until("all key servers have renewed connections", || {
-        (0..3).all(renewed).then_some(())
-    })
-    .await;
+    wait_until("all key servers have renewed connections", || (0..3).all(renewed).then_some(()))
+        .await;
     cluster.propose(primary, "after").await;
 }
 
@@ -163,9 +154,7 @@ async fn one_host_cannot_exhaust_connection_slots() {
     let store = open(home.path()).expect("a store");
     let credentials = constant_watch(client_tls(&cluster.issue("ks-1")));
     let peers = PeerPool::new(store, credentials, Counter::default());
-    let hello = peers
-        .query_identity(&address.to_string(), TEST_TIMEOUT)
-        .await;
+    let hello = peers.query_identity(&address.to_string(), TEST_TIMEOUT).await;
     assert_eq!(hello.expect("an answer").node.name, "ks-0");
 }
 
@@ -208,9 +197,6 @@ mod alone {
             error = query_continuously((primary + 2) % 3) => panic!("{error}"),
         }
         cluster.wait_until_applied(&expected).await;
-        assert_eq!(
-            (cluster.wait_for_primary().await, term(&cluster, primary)),
-            before
-        );
+        assert_eq!((cluster.wait_for_primary().await, term(&cluster, primary)), before);
     }
 }

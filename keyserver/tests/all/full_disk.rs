@@ -57,30 +57,17 @@ async fn key_server_exits_on_full_disk_without_losing_data() {
     servers.start(0);
     servers.wait_until_ready(0).await;
     let client = servers.client(&[0]);
-    client
-        .put_group(&policy("voice", 7))
-        .await
-        .expect("accepted");
+    client.put_group(&policy("voice", 7)).await.expect("accepted");
     let before = wait_for_keys(&client, "voice").await;
 
     // The key server warns before the disk is completely full.
     disk.leave_free(400 << 10);
     servers.wait_for_log(0, "volume_nearly_full").await;
     let volume = client.status().await.expect("status").volume;
-    assert!(
-        volume.is_some_and(|volume| volume.nearly_full),
-        "{volume:?}"
-    );
-    assert!(
-        servers
-            .get(0, "/metrics")
-            .contains("getvpn_keyserver_volume_free_octets ")
-    );
+    assert!(volume.is_some_and(|volume| volume.nearly_full), "{volume:?}");
+    assert!(servers.get(0, "/metrics").contains("getvpn_keyserver_volume_free_octets "));
     let checked = keyserver::process::check_configuration(&servers.config_path(0)).expect("usable");
-    assert!(
-        checked.contains("of 8.0 MiB are free; free up space"),
-        "{checked}"
-    );
+    assert!(checked.contains("of 8.0 MiB are free; free up space"), "{checked}");
 
     disk.fill();
     // The database file may have free pages for a few more writes, and a rekey can also fail for
@@ -92,17 +79,10 @@ async fn key_server_exits_on_full_disk_without_losing_data() {
     })
     .await;
     let status = servers.wait_for_exit(0).await;
-    assert_eq!(
-        status.code(),
-        Some(i32::from(runtime::exit::DISK_WRITE_FAILED))
-    );
+    assert_eq!(status.code(), Some(i32::from(runtime::exit::DISK_WRITE_FAILED)));
     println!(
         "{}",
-        servers
-            .log(0)
-            .lines()
-            .rfind(|line| line.contains("no space left"))
-            .unwrap_or_default()
+        servers.log(0).lines().rfind(|line| line.contains("no space left")).unwrap_or_default()
     );
 
     std::fs::remove_file(disk.filler_path()).expect("room");

@@ -25,10 +25,7 @@ fn names<const N: usize>(names: [&str; N]) -> BTreeSet<String> {
 
 async fn wait_for_voters<const N: usize>(cluster: &Cluster, at: usize, expected: [&str; N]) {
     let what = format!("{expected:?} vote");
-    wait_until(&what, || {
-        (voters(cluster, at) == names(expected)).then_some(())
-    })
-    .await;
+    wait_until(&what, || (voters(cluster, at) == names(expected)).then_some(())).await;
 }
 
 fn term(cluster: &Cluster, at: usize) -> u64 {
@@ -40,11 +37,9 @@ fn term(cluster: &Cluster, at: usize) -> u64 {
 /// occur on a busy host.
 async fn try_remove(cluster: &Cluster, at: usize, name: &str) -> Result<(), RemovalError> {
     let remover = cluster.node(at).consensus.handle.clone();
-    retry_until("the removal is decided", async || {
-        match remover.remove_peer(name).await {
-            Err(RemovalError::Unfinished(reason)) => Err(reason),
-            result => Ok(result),
-        }
+    retry_until("the removal is decided", async || match remover.remove_peer(name).await {
+        Err(RemovalError::Unfinished(reason)) => Err(reason),
+        result => Ok(result),
     })
     .await
 }
@@ -57,10 +52,8 @@ async fn wait_for_reconciliations(cluster: &Cluster, at: usize) {
     for _ in 0..5 {
         let reason = &node.consensus.handle.wait_reason;
         reason.send_replace(Some(MARKER.to_owned()));
-        wait_until("the membership is reconciled", || {
-            (node.wait_reason() != MARKER).then_some(())
-        })
-        .await;
+        wait_until("the membership is reconciled", || (node.wait_reason() != MARKER).then_some(()))
+            .await;
     }
 }
 
@@ -122,11 +115,7 @@ async fn unconfigured_key_servers_are_rejected_until_configured() {
     wait_for_voters(&cluster, 0, ["ks-0", "ks-1", "ks-2", "ks-3", "ks-4"]).await;
     propose_commands(&cluster, 4, 3..6).await;
     cluster.wait_until_applied(&commands(0..6)).await;
-    assert_eq!(
-        cluster.wait_for_primary().await,
-        0,
-        "new key servers must not preempt the primary"
-    );
+    assert_eq!(cluster.wait_for_primary().await, 0, "new key servers must not preempt the primary");
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -171,10 +160,7 @@ async fn first_node_with_lost_volume_waits_for_unreachable_peers() {
     wait_for_reconciliations(&cluster, 0).await;
     let store = cluster.node(0).consensus.handle.store.clone();
     assert_eq!(store.identity().incarnation, None);
-    assert_eq!(
-        *cluster.node(0).consensus.handle.role.borrow(),
-        Role::Joining
-    );
+    assert_eq!(*cluster.node(0).consensus.handle.role.borrow(), Role::Joining);
     drop(store);
     // A single surviving member has no quorum. The cluster recovers once the second member is back.
     cluster.restart(1).await;
@@ -204,42 +190,25 @@ async fn removed_key_server_cannot_rejoin_or_disrupt_with_old_volume() {
         try_remove(&cluster, 0, "ks-0").await,
         Err(RemovalError::IsLeader("ks-0".to_owned()))
     );
-    assert_eq!(
-        try_remove(&cluster, 1, "ks-2").await,
-        Err(RemovalError::NotPrimary)
-    );
+    assert_eq!(try_remove(&cluster, 1, "ks-2").await, Err(RemovalError::NotPrimary));
     // Remove a running voter. The learner is promoted to replace it.
     remove(&cluster, "ks-2").await;
     wait_for_voters(&cluster, 0, ["ks-0", "ks-1", "ks-3"]).await;
     let before = (term(&cluster, 0), cluster.wait_for_primary().await);
     wait_until("ks-2 reports that it was removed", || {
-        cluster
-            .node(2)
-            .wait_reason()
-            .contains("was removed from the group")
-            .then_some(())
+        cluster.node(2).wait_reason().contains("was removed from the group").then_some(())
     })
     .await;
     cluster.kill(2).await;
     cluster.restart(2).await;
-    wait_until(
-        "ks-2 reports its removal after a restart with its old volume",
-        || {
-            cluster
-                .node(2)
-                .wait_reason()
-                .contains("was removed from the group")
-                .then_some(())
-        },
-    )
+    wait_until("ks-2 reports its removal after a restart with its old volume", || {
+        cluster.node(2).wait_reason().contains("was removed from the group").then_some(())
+    })
     .await;
     // The removed key server stays out even though the configuration still lists it.
     assert_stays_removed(&cluster, 0).await;
     assert_eq!(voters(&cluster, 0), names(["ks-0", "ks-1", "ks-3"]));
-    assert_eq!(
-        (term(&cluster, 0), cluster.wait_for_primary().await),
-        before
-    );
+    assert_eq!((term(&cluster, 0), cluster.wait_for_primary().await), before);
 
     // The removal remains in effect under the next primary.
     cluster.kill(0).await;
@@ -293,20 +262,13 @@ async fn sole_voter_transfers_vote_to_learner_on_shutdown() {
     assert_eq!(cluster.wait_for_primary().await, 1);
     // Transfer leadership back to ks-0. Retry, because ks-0 becomes a candidate only after it has
     // acknowledged the replicated log.
-    let is_primary = |index| {
-        matches!(
-            *cluster.node(index).consensus.handle.role.borrow(),
-            Role::Primary { .. }
-        )
-    };
+    let is_primary =
+        |index| matches!(*cluster.node(index).consensus.handle.role.borrow(), Role::Primary { .. });
     let successor = cluster.node(1).consensus.handle.clone();
     poll_until("ks-0 takes over", async || {
         (successor.transfer_leadership().await.is_some() || is_primary(0)).then_some(())
     })
     .await;
     // The former leader may take a moment to update its role.
-    wait_until("ks-0 alone leads", || {
-        (is_primary(0) && !is_primary(1)).then_some(())
-    })
-    .await;
+    wait_until("ks-0 alone leads", || (is_primary(0) && !is_primary(1)).then_some(())).await;
 }

@@ -25,16 +25,12 @@ async fn replaced_traffic_key_is_erased_from_all_key_servers() {
 
     let copies = |index: usize| -> usize {
         let keys = member.keys.iter();
-        keys.map(|key| servers.count_in_memory(index, &key.as_bytes()[..KEY_LEN]))
-            .sum()
+        keys.map(|key| servers.count_in_memory(index, &key.as_bytes()[..KEY_LEN])).sum()
     };
     for index in 0..3 {
         assert!(copies(index) >= member.keys.len(), "key server {index}");
     }
-    let replace = RekeyRequest {
-        replace: true,
-        ..RekeyRequest::default()
-    };
+    let replace = RekeyRequest { replace: true, ..RekeyRequest::default() };
     client.rekey("voice", &replace).await.expect("committed");
     for index in 0..3 {
         let what = format!("key server {index} has erased the old keys, within {TEST_TIMEOUT:?}");

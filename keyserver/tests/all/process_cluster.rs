@@ -21,10 +21,7 @@ async fn replicas_take_identity_from_environment_and_connect_by_host_name() {
     let primary = status.primary_admin_address.expect("known");
     assert!(primary.starts_with("localhost:"), "{primary}");
     assert!(
-        status
-            .peers
-            .iter()
-            .all(|peer| peer.address.starts_with("localhost:")),
+        status.peers.iter().all(|peer| peer.address.starts_with("localhost:")),
         "{:?}",
         status.peers
     );
@@ -32,11 +29,7 @@ async fn replicas_take_identity_from_environment_and_connect_by_host_name() {
     assert_eq!(priorities, [100, 95, 90]);
     // The replicas became ready without any group. A change sent to a replica is redirected to the
     // primary's host name.
-    servers
-        .client(&[2])
-        .put_group(&policy("voice", 7))
-        .await
-        .expect("accepted");
+    servers.client(&[2]).put_group(&policy("voice", 7)).await.expect("accepted");
 }
 
 #[tokio::test]
@@ -45,10 +38,7 @@ async fn startup_error_names_missing_environment_variable() {
     let path = servers.config_path(0);
     for (variable, expected) in [
         ("GETVPN_NAME", "name: is absent and GETVPN_NAME is not set"),
-        (
-            "GETVPN_ADDRESSES",
-            "ike.addresses: is absent and GETVPN_ADDRESSES is not set",
-        ),
+        ("GETVPN_ADDRESSES", "ike.addresses: is absent and GETVPN_ADDRESSES is not set"),
     ] {
         let output = std::process::Command::new(env!("CARGO_BIN_EXE_keyserver"))
             .arg("--config")
@@ -58,11 +48,7 @@ async fn startup_error_names_missing_environment_variable() {
             .env_remove(variable)
             .output()
             .expect("the program starts");
-        assert_eq!(
-            output.status.code(),
-            Some(i32::from(runtime::exit::USAGE)),
-            "{variable}"
-        );
+        assert_eq!(output.status.code(), Some(i32::from(runtime::exit::USAGE)), "{variable}");
         let stderr = String::from_utf8_lossy(&output.stderr);
         assert!(stderr.contains(expected), "{stderr}");
     }
@@ -91,10 +77,7 @@ async fn replica_waiting_for_peers_does_not_spin() {
 async fn graceful_shutdown_of_primary_causes_no_outage() {
     let mut servers = Processes::prepare_shared(3).start_all().await;
     let client = servers.client(&[1, 2]);
-    client
-        .put_group(&policy("voice", 7))
-        .await
-        .expect("accepted");
+    client.put_group(&policy("voice", 7)).await.expect("accepted");
     wait_for_keys(&client, "voice").await;
     servers.wait_for_primary(&[0]).await;
     servers.signal(0, Signal::SIGTERM);
@@ -111,14 +94,9 @@ async fn graceful_shutdown_of_primary_causes_no_outage() {
 async fn removed_primary_transfers_leadership_and_cannot_rejoin() {
     let mut servers = Processes::prepare_shared(3).start_all().await;
     let client = servers.client(&[0, 1, 2]);
-    wait_for_status(&client, "ks-0 leads", |status| {
-        status.primary.as_deref() == Some("ks-0")
-    })
-    .await;
-    assert_eq!(
-        try_remove(&client, "ks-9").await,
-        Err(ErrorCode::PeerNotFound)
-    );
+    wait_for_status(&client, "ks-0 leads", |status| status.primary.as_deref() == Some("ks-0"))
+        .await;
+    assert_eq!(try_remove(&client, "ks-9").await, Err(ErrorCode::PeerNotFound));
     remove(&client, "ks-0").await;
     let others = servers.client(&[1, 2]);
     // A replica's status may briefly lag behind the primary's.
@@ -163,14 +141,10 @@ async fn reloads_configuration_and_ignores_invalid_file() {
     servers.wait_until_ready(0).await;
     let good = std::fs::read_to_string(servers.config_path(0)).expect("readable");
     std::fs::write(servers.config_path(0), "initialMembers: [").expect("written");
-    servers
-        .wait_for_log(0, "the changed configuration is invalid")
-        .await;
+    servers.wait_for_log(0, "the changed configuration is invalid").await;
     std::fs::write(servers.config_path(0), good).expect("written");
     servers.set_configured_count(0, 2);
-    servers
-        .wait_for_log(0, "has a new list of key servers")
-        .await;
+    servers.wait_for_log(0, "has a new list of key servers").await;
     servers.start(1);
     servers.wait_until_ready(1).await;
     // The new replica can become ready before it receives the log entry that adds it to the
@@ -187,10 +161,7 @@ async fn reloads_configuration_and_ignores_invalid_file() {
 async fn new_certificates_and_pre_shared_keys_are_used_without_a_restart() {
     let servers = Processes::prepare_shared(1).start_all().await;
     let client = servers.client(&[0]);
-    client
-        .put_group(&policy("voice", 7))
-        .await
-        .expect("accepted");
+    client.put_group(&policy("voice", 7)).await.expect("accepted");
     wait_for_keys(&client, "voice").await;
     let metrics = servers.get(0, "/metrics");
     for purpose in ["cooperative", "admin"] {
@@ -205,9 +176,7 @@ async fn new_certificates_and_pre_shared_keys_are_used_without_a_restart() {
     // The old credentials stay active while a file is invalid.
     let key = servers.home().join("tls/ks-0.key");
     std::fs::write(&key, "nothing").expect("written");
-    servers
-        .wait_for_log(0, "the changed credentials are invalid")
-        .await;
+    servers.wait_for_log(0, "the changed credentials are invalid").await;
     assert_eq!(servers.served_certificate(0, false).await, old);
 
     let new = servers.reissue_certificate(0);
@@ -230,9 +199,7 @@ async fn new_certificates_and_pre_shared_keys_are_used_without_a_restart() {
         let mut member = Member::new().await;
         member.register("m-1.member.getvpn", &[0x0c; 32], 7, servers.ike_address(0));
         let finished = |member: &Member| member.failure.is_some() || member.registrations == 1;
-        member
-            .run_until("the registration succeeds or fails", finished)
-            .await;
+        member.run_until("the registration succeeds or fails", finished).await;
         // Stay below the rate limit for registrations, which would refuse any key.
         tokio::time::sleep(Duration::from_millis(500)).await;
         member.failure
@@ -240,7 +207,5 @@ async fn new_certificates_and_pre_shared_keys_are_used_without_a_restart() {
     .await;
     let mut member = Member::new().await;
     member.register("m-1.member.getvpn", &[0x0f; 32], 7, servers.ike_address(0));
-    member
-        .run_until("the new key works", |member| member.registrations == 1)
-        .await;
+    member.run_until("the new key works", |member| member.registrations == 1).await;
 }

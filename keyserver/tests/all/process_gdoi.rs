@@ -82,9 +82,8 @@ impl Router {
             let now = runtime::clock::now();
             match receiver.handle_message(now, &bytes).expect("a rekey") {
                 PushOutcome::Accepted(accepted) => {
-                    let acknowledgement = accepted
-                        .acknowledgement
-                        .expect("the rekey requests an acknowledgement");
+                    let acknowledgement =
+                        accepted.acknowledgement.expect("the rekey requests an acknowledgement");
                     let sent = self.socket.send_to(&acknowledgement, remote);
                     sent.await.expect("sent");
                     return accepted.keys.teks.iter().map(|key| key.spi).collect();
@@ -126,12 +125,7 @@ async fn router_receives_keys_before_and_after_restart() {
     )
     .expect("written");
     let router = Router::new().await;
-    let config = || {
-        Config::new(
-            Secret::from_slice(&[14; 32]),
-            Identification::from_group_id(7),
-        )
-    };
+    let config = || Config::new(Secret::from_slice(&[14; 32]), Identification::from_group_id(7));
     let registration = router.register(config(), servers.ike_address(0)).await;
     let spis = registration.keys.teks.iter();
     let spis: Vec<String> = spis.map(|key| key.spi.to_string()).collect();
@@ -155,10 +149,7 @@ async fn router_receives_keys_before_and_after_restart() {
             receiver = renewed.expect("a KEK it can use").expect("a KEK");
         }
         // After a reset, an ordinary rekey would only activate the key that the router already has.
-        let request = RekeyRequest {
-            replace: restart,
-            ..RekeyRequest::default()
-        };
+        let request = RekeyRequest { replace: restart, ..RekeyRequest::default() };
         client.rekey("voice", &request).await.expect("committed");
         let spis = router.receive_rekey(&mut receiver).await;
         assert_eq!(spis.len(), 1);
@@ -188,10 +179,7 @@ async fn router_registers_by_certificate_and_is_listed_as_gdoi_member() {
     );
     for (path, text) in [
         (servers.config_path(0), configuration),
-        (
-            servers.home().join("ike.crt"),
-            ca.issue(NAME, &key, CENTURY).pem(),
-        ),
+        (servers.home().join("ike.crt"), ca.issue(NAME, &key, CENTURY).pem()),
         (servers.home().join("ike.key"), key.serialize_pem()),
         (servers.home().join("ca.crt"), ca.0.pem()),
     ] {
@@ -206,15 +194,9 @@ async fn router_registers_by_certificate_and_is_listed_as_gdoi_member() {
     let own = ca.credentials("r-1.example", CENTURY);
     let mut config = Config::with_certificate(own, pki::NOW, Identification::from_group_id(7));
     config.key_server_identities = vec![Identification::from_fqdn(NAME)];
-    Router::new()
-        .await
-        .register(config, servers.ike_address(0))
-        .await;
+    Router::new().await.register(config, servers.ike_address(0)).await;
     let members = client.members("voice").await.expect("a list");
-    assert_eq!(
-        (members[0].identity.as_str(), members[0].gdoi),
-        ("FQDN:r-1.example", true)
-    );
+    assert_eq!((members[0].identity.as_str(), members[0].gdoi), ("FQDN:r-1.example", true));
     let log = servers.wait_for_log(0, "member registered").await;
     assert!(log.contains("GDOI"), "{log}");
     let metric = "getvpn_keyserver_gdoi_members{group=\"voice\"} 1\n";

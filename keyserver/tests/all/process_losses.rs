@@ -153,10 +153,7 @@ async fn all_members_reregister_after_losing_a_voter_and_the_learner() {
     })
     .await;
     let lost = |voter: bool| {
-        let position = status
-            .peers
-            .iter()
-            .position(|peer| !peer.primary && peer.voter == voter);
+        let position = status.peers.iter().position(|peer| !peer.primary && peer.voter == voter);
         position.expect("there is one")
     };
     let lost = [lost(true), lost(false)];
@@ -231,15 +228,9 @@ async fn signing_key_rotation_rejects_untrusted_client_and_reaches_offline_peer(
     }
     assert_eq!(fingerprint(&client).await, Some(original.clone()));
 
-    wait_for_peer(&client, "ks-2", "answers", |peer| {
-        peer.reachable == Some(true)
-    })
-    .await;
+    wait_for_peer(&client, "ks-2", "answers", |peer| peer.reachable == Some(true)).await;
     servers.stop(2, Signal::SIGKILL);
-    client
-        .rotate_signing_key("voice", &request)
-        .await
-        .expect("two key servers are a quorum");
+    client.rotate_signing_key("voice", &request).await.expect("two key servers are a quorum");
     wait_for_peer(&client, "ks-2", "is reported as away and behind", |peer| {
         peer.reachable == Some(false) && peer.lag > Some(0)
     })
@@ -263,11 +254,7 @@ async fn recovery_requires_proof_or_force_and_keeps_evictions_and_signing_key() 
     all.put_group(&ed25519_policy()).await.expect("accepted");
     let before = wait_for_keys(&survivor, "voice").await;
     let refusal = async |force| {
-        survivor
-            .recover(&RecoverRequest { force })
-            .await
-            .expect_err("refused")
-            .to_string()
+        survivor.recover(&RecoverRequest { force }).await.expect_err("refused").to_string()
     };
     assert!(refusal(true).await.contains("need no recovery"));
 
@@ -275,9 +262,7 @@ async fn recovery_requires_proof_or_force_and_keeps_evictions_and_signing_key() 
     servers.stop(1, Signal::SIGKILL);
     servers.wait_for_primary(&[0, 2]).await;
     let member = "FQDN:stolen".to_owned();
-    all.evict("voice", &EvictRequest { member })
-        .await
-        .expect("evicted");
+    all.evict("voice", &EvictRequest { member }).await.expect("evicted");
     servers.stop(0, Signal::SIGKILL);
     servers.wait_for_log(2, "quorum_lost").await;
     assert!(refusal(false).await.contains("--force"));
@@ -308,26 +293,17 @@ async fn recovery_requires_proof_or_force_and_keeps_evictions_and_signing_key() 
 async fn check_verifies_the_store_without_modifying_it() {
     let mut servers = Processes::prepare(1).start_all().await;
     let (status, output) = servers.run_to_exit(0, &["check"]);
-    assert!(
-        status.success() && output.contains("store: not checked"),
-        "{output}"
-    );
+    assert!(status.success() && output.contains("store: not checked"), "{output}");
     servers.stop(0, Signal::SIGKILL);
     let path = servers.data_directory(0).join("keyserver.redb");
     let intact = std::fs::read(&path).expect("the store");
     let (status, output) = servers.run_to_exit(0, &["check"]);
-    assert!(
-        status.success() && output.contains("store: intact"),
-        "{output}"
-    );
+    assert!(status.success() && output.contains("store: intact"), "{output}");
     assert!(std::fs::read(&path).expect("the store") == intact);
     for damaged in [&[][..], &intact[..4096], &vec![0; intact.len()]] {
         std::fs::write(&path, damaged).expect("written");
         let (status, output) = servers.run_to_exit(0, &["check"]);
-        assert!(
-            !status.success() && output.contains("empty dataDirectory"),
-            "{output}"
-        );
+        assert!(!status.success() && output.contains("empty dataDirectory"), "{output}");
     }
 }
 
@@ -342,16 +318,10 @@ async fn running_key_server_survives_oversized_files_and_requests() {
     wait_for_keys(&client, "voice").await;
     for name in ["a".repeat(1 << 20), "a\nb".to_owned()] {
         let member = format!("FQDN:{name}");
-        let error = client
-            .evict("voice", &EvictRequest { member })
-            .await
-            .expect_err("refused");
+        let error = client.evict("voice", &EvictRequest { member }).await.expect_err("refused");
         assert!(error.to_string().contains("at most 2100 bytes"), "{error}");
         let request = SigningKeyRotationRequest { label: Some(name) };
-        let error = client
-            .rotate_signing_key("voice", &request)
-            .await
-            .expect_err("refused");
+        let error = client.rotate_signing_key("voice", &request).await.expect_err("refused");
         assert!(error.to_string().contains("at most 512 bytes"), "{error}");
     }
 }

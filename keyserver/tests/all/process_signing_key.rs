@@ -37,12 +37,7 @@ async fn start_with_group(count: usize) -> (Processes, String) {
 }
 
 fn signing_key_fingerprint(group: &GroupStatus) -> String {
-    group
-        .signing_key
-        .as_ref()
-        .expect("a key")
-        .fingerprint
-        .clone()
+    group.signing_key.as_ref().expect("a key").fingerprint.clone()
 }
 
 /// Waits until all three key servers have the same signing key and no pending key, and returns its
@@ -93,22 +88,15 @@ async fn peer_with_different_signing_key_is_rejected_with_both_fingerprints() {
             panic!("{:?}", status.refused_peers);
         };
         assert_eq!(rejected.name, "ks-2");
-        servers
-            .wait_for_log(index, "rejected a key server of another incarnation")
-            .await;
+        servers.wait_for_log(index, "rejected a key server of another incarnation").await;
     }
     // The cluster keeps working without the rejected key server.
     let client = servers.client(&[0, 1]);
-    client
-        .rekey("voice", &RekeyRequest::default())
-        .await
-        .expect("two key servers are a quorum");
+    client.rekey("voice", &RekeyRequest::default()).await.expect("two key servers are a quorum");
     let what = "ks-0 is primary and reports ks-2 as unreachable";
     wait_for_status(&servers.client(&[0]), what, |status| {
         let mut peers = status.peers.iter();
-        let other = peers
-            .find(|peer| peer.name == "ks-2")
-            .expect("ks-2 is still listed");
+        let other = peers.find(|peer| peer.name == "ks-2").expect("ks-2 is still listed");
         status.primary.as_deref() == Some("ks-0") && other.reachable == Some(false)
     })
     .await;
@@ -154,10 +142,7 @@ async fn interrupted_import_and_rotation_are_atomic() {
         servers.wait_for_primary(&[0, 1, 2]).await;
         let key = wait_for_common_key(&servers).await;
         if let Ok(new) = result {
-            assert_eq!(
-                key, new.fingerprint,
-                "an acknowledged rotation must survive"
-            );
+            assert_eq!(key, new.fingerprint, "an acknowledged rotation must survive");
         } else if round == 0 {
             println!("the old key stays: {}", key == old);
         }

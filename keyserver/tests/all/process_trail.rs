@@ -20,9 +20,7 @@ fn find_audit_line<'a>(log: &'a str, path: &str) -> &'a str {
 }
 
 fn evict_request(member: &str) -> EvictRequest {
-    EvictRequest {
-        member: member.to_owned(),
-    }
+    EvictRequest { member: member.to_owned() }
 }
 
 #[tokio::test]
@@ -31,45 +29,27 @@ async fn audit_log_records_client_request_and_result() {
     start_with_voice_group(&mut servers).await;
     let mut member = Member::new().await;
     member.register("m-1.member.getvpn", &[0x0c; 32], 7, servers.ike_address(0));
-    member
-        .run_until("it is registered", |member| member.registrations == 1)
-        .await;
+    member.run_until("it is registered", |member| member.registrations == 1).await;
     let ann = servers.client_for_user(&[0], "ann", "administrators");
     ann.members("voice").await.expect("listed");
-    let export = SigningKeyExportRequest {
-        passphrase: "correct horse battery".to_owned(),
-    };
-    ann.export_signing_key("voice", &export)
-        .await
-        .expect("exported");
+    let export = SigningKeyExportRequest { passphrase: "correct horse battery".to_owned() };
+    ann.export_signing_key("voice", &export).await.expect("exported");
     ann.evict("voice", &evict_request("nobody\" result=made up"))
         .await
         .expect_err("no such member");
     let log = servers.wait_for_log(0, "made up").await;
     let rejected = find_audit_line(&log, "/evict");
-    for part in [
-        r#"object="nobody\" result=made up""#,
-        r#"result="MemberNotFound""#,
-    ] {
+    for part in [r#"object="nobody\" result=made up""#, r#"result="MemberNotFound""#] {
         assert!(rejected.contains(part), "{rejected}");
     }
 
     ann.evict("voice", &evict_request("nobody\n2026 ERROR forged"))
         .await
         .expect_err("a control character");
-    assert!(
-        !servers
-            .wait_for_log(0, "BadRequest")
-            .await
-            .contains("forged")
-    );
+    assert!(!servers.wait_for_log(0, "BadRequest").await.contains("forged"));
 
-    ann.evict("voice", &evict_request(MEMBER))
-        .await
-        .expect("evicted");
-    let log = servers
-        .wait_for_log(0, &format!("object=\"{MEMBER}\""))
-        .await;
+    ann.evict("voice", &evict_request(MEMBER)).await.expect("evicted");
+    let log = servers.wait_for_log(0, &format!("object=\"{MEMBER}\"")).await;
     for (path, object) in [("/signing-key/export", ""), ("/evict", MEMBER)] {
         let line = find_audit_line(&log, path);
         assert!(line.contains(object), "{line}");
@@ -84,18 +64,10 @@ async fn audit_log_records_client_request_and_result() {
         }
     }
     assert!(!log.contains("correct horse"));
-    assert!(
-        !log.contains("/members\""),
-        "read requests must not be audited"
-    );
-    let rekeyed = log
-        .lines()
-        .find(|line| line.contains("reason=\"Eviction\""));
+    assert!(!log.contains("/members\""), "read requests must not be audited");
+    let rekeyed = log.lines().find(|line| line.contains("reason=\"Eviction\""));
     let rekeyed = rekeyed.expect("a rekey");
-    assert!(
-        rekeyed.contains(&format!("evicted=\"{MEMBER}\"")),
-        "{rekeyed}"
-    );
+    assert!(rekeyed.contains(&format!("evicted=\"{MEMBER}\"")), "{rekeyed}");
 }
 
 #[tokio::test]
@@ -113,10 +85,7 @@ async fn request_is_audited_when_client_disconnects_early() {
     // `100 Continue` shows that the handler is running. Key generation takes much longer than
     // detecting the disconnect that follows.
     let mut interim_response = [0; 25];
-    stream
-        .read_exact(&mut interim_response)
-        .await
-        .expect("an answer");
+    stream.read_exact(&mut interim_response).await.expect("an answer");
     assert_eq!(&interim_response, b"HTTP/1.1 100 Continue\r\n\r\n");
     stream.write_all(b"{}").await.expect("sent");
     stream.shutdown().await.expect("closed");
@@ -134,20 +103,12 @@ async fn read_only_client_cannot_make_changes_or_export_keys() {
     let before = reader.group("voice").await.expect("readable");
     reader.members("voice").await.expect("readable");
     let policy = reader.policy("voice").await.expect("readable");
-    let export = SigningKeyExportRequest {
-        passphrase: "correct horse battery".to_owned(),
-    };
+    let export = SigningKeyExportRequest { passphrase: "correct horse battery".to_owned() };
     let results = [
         reader.put_group(&policy).await.map(drop),
         reader.delete_group("voice").await,
-        reader
-            .rekey("voice", &RekeyRequest::default())
-            .await
-            .map(drop),
-        reader
-            .evict("voice", &evict_request(MEMBER))
-            .await
-            .map(drop),
+        reader.rekey("voice", &RekeyRequest::default()).await.map(drop),
+        reader.evict("voice", &evict_request(MEMBER)).await.map(drop),
         reader.export_signing_key("voice", &export).await.map(drop),
         reader.step_down().await,
         reader.remove_peer("ks-0").await,
@@ -177,9 +138,6 @@ async fn reader_subject_in_openssl_order_is_read_only() {
     ];
     let reader = servers.client_with_subject(&[0], subject);
     let result = reader.delete_group("voice").await;
-    assert!(
-        matches!(result, Err(ClientError::Refused { status: 403, .. })),
-        "{result:?}"
-    );
+    assert!(matches!(result, Err(ClientError::Refused { status: 403, .. })), "{result:?}");
     reader.group("voice").await.expect("the group remains");
 }

@@ -14,11 +14,7 @@ use nix::sys::signal::Signal;
 const KEY: [u8; 32] = [0x0c; 32];
 
 fn spis(status: &GroupStatus) -> Vec<String> {
-    status
-        .traffic_keys
-        .iter()
-        .map(|key| key.spi.clone())
-        .collect()
+    status.traffic_keys.iter().map(|key| key.spi.clone()).collect()
 }
 
 /// Returns whether the queried key server reports the peer `name` as reachable.
@@ -34,15 +30,9 @@ async fn every_key_server_begins_as_a_replica_and_then_one_leads() {
     let servers = Processes::prepare(3).start_all().await;
     for index in 0..3 {
         let log = servers.wait_for_log(index, "from=joining to=replica").await;
-        let roles: Vec<&str> = log
-            .lines()
-            .filter(|line| line.contains("raft::role"))
-            .collect();
+        let roles: Vec<&str> = log.lines().filter(|line| line.contains("raft::role")).collect();
         assert!(roles[0].contains("from=joining to=replica"), "{roles:?}");
-        assert!(
-            roles[1..].iter().all(|line| !line.contains("from=joining")),
-            "{roles:?}"
-        );
+        assert!(roles[1..].iter().all(|line| !line.contains("from=joining")), "{roles:?}");
         let primary = roles.iter().position(|line| line.contains("to=primary"));
         assert_eq!(primary.is_some(), index == 0, "{roles:?}");
         assert_ne!(primary, Some(0));
@@ -110,12 +100,7 @@ async fn paused_peer_is_reported_unreachable_until_resumed() {
 async fn peer_traffic(client: &Client, name: &str) -> Option<[u64; 4]> {
     let status = client.status().await.ok()?;
     let peer = status.peers.into_iter().find(|peer| peer.name == name)?;
-    Some([
-        peer.messages_sent,
-        peer.messages_received,
-        peer.octets_sent,
-        peer.octets_received,
-    ])
+    Some([peer.messages_sent, peer.messages_received, peer.octets_sent, peer.octets_received])
 }
 
 #[tokio::test]
@@ -125,10 +110,8 @@ async fn messages_to_and_from_each_key_server_are_counted() {
     // respond on them.
     for (index, other) in [(0, "ks-1"), (0, "ks-2"), (1, "ks-0"), (2, "ks-0")] {
         let client = servers.client(&[index]);
-        let first = poll_until("the peer is listed", async || {
-            peer_traffic(&client, other).await
-        })
-        .await;
+        let first =
+            poll_until("the peer is listed", async || peer_traffic(&client, other).await).await;
         poll_until("all four counters grow", async || {
             let now = peer_traffic(&client, other).await?;
             let grown = now.iter().zip(&first).all(|(now, first)| now > first);
@@ -153,18 +136,13 @@ async fn messages_to_and_from_each_key_server_are_counted() {
 async fn removing_a_key_server_keeps_keys_and_causes_no_rekey() {
     let servers = Processes::prepare(3).start_all().await;
     let client = servers.client(&[0, 1]);
-    client
-        .put_group(&policy("voice", 7))
-        .await
-        .expect("accepted");
+    client.put_group(&policy("voice", 7)).await.expect("accepted");
     let before = wait_for_keys(&client, "voice").await;
     // The keys may reach the replica that the member registers with slightly later.
     wait_for_keys(&servers.client(&[1]), "voice").await;
     let mut member = Member::new().await;
     member.register("m-1.member.getvpn", &KEY, 7, servers.ike_address(1));
-    member
-        .run_until("it is registered", |member| member.registrations == 1)
-        .await;
+    member.run_until("it is registered", |member| member.registrations == 1).await;
     remove(&client, "ks-2").await;
     let names = poll_until("the group shrinks", async || {
         let status = client.status().await.ok()?;
@@ -177,13 +155,8 @@ async fn removing_a_key_server_keeps_keys_and_causes_no_rekey() {
     assert_eq!(spis(&after), spis(&before));
     assert_eq!(after.generation, before.generation, "no rekey was made");
     assert_eq!(after.rekeys, before.rekeys);
-    client
-        .rekey("voice", &RekeyRequest::default())
-        .await
-        .expect("committed");
-    member
-        .run_until("it has the rekey", |member| member.rekeys.len() == 1)
-        .await;
+    client.rekey("voice", &RekeyRequest::default()).await.expect("committed");
+    member.run_until("it has the rekey", |member| member.rekeys.len() == 1).await;
     assert_eq!(member.registrations, 1);
 }
 
@@ -200,35 +173,19 @@ async fn registrations_and_rekeys_are_counted_and_timed() {
     wait_for_keys(&client, "voice").await;
     let mut member = Member::new().await;
     member.register("m-1.member.getvpn", &KEY, 7, servers.ike_address(0));
-    member
-        .run_until("it is registered", |member| member.registrations == 1)
-        .await;
-    client
-        .rekey("voice", &RekeyRequest::default())
-        .await
-        .expect("committed");
-    member
-        .run_until("it has the rekey", |member| member.rekeys.len() == 1)
-        .await;
+    member.run_until("it is registered", |member| member.registrations == 1).await;
+    client.rekey("voice", &RekeyRequest::default()).await.expect("committed");
+    member.run_until("it has the rekey", |member| member.rekeys.len() == 1).await;
     let mut rejected = Member::new().await;
     rejected.register("m-2.member.getvpn", &KEY, 8, servers.ike_address(0));
-    rejected
-        .run_until("it is refused", |member| member.failure.is_some())
-        .await;
+    rejected.run_until("it is refused", |member| member.failure.is_some()).await;
     // This member registers and then disappears before the next rekey.
     let mut silent = Member::new().await;
     silent.register("m-3.member.getvpn", &KEY, 7, servers.ike_address(0));
-    silent
-        .run_until("it is registered", |member| member.registrations == 1)
-        .await;
+    silent.run_until("it is registered", |member| member.registrations == 1).await;
     drop(silent);
-    client
-        .rekey("voice", &RekeyRequest::default())
-        .await
-        .expect("committed");
-    member
-        .run_until("it has the second rekey", |member| member.rekeys.len() == 2)
-        .await;
+    client.rekey("voice", &RekeyRequest::default()).await.expect("committed");
+    member.run_until("it has the second rekey", |member| member.rekeys.len() == 2).await;
     let lines = [
         // Registration metrics: successes, their duration, and rejections.
         "getvpn_registration_seconds_count{result=\"granted\"} 2",
@@ -252,19 +209,11 @@ async fn registrations_and_rekeys_are_counted_and_timed() {
 async fn private_signing_key_is_not_stored_in_plaintext() {
     let mut servers = Processes::prepare(1).start_all().await;
     let client = servers.client(&[0]);
-    client
-        .put_group(&policy("voice", 7))
-        .await
-        .expect("accepted");
+    client.put_group(&policy("voice", 7)).await.expect("accepted");
     wait_for_keys(&client, "voice").await;
     let passphrase = "correct horse battery".to_owned();
-    let export = SigningKeyExportRequest {
-        passphrase: passphrase.clone(),
-    };
-    let exported = client
-        .export_signing_key("voice", &export)
-        .await
-        .expect("exported");
+    let export = SigningKeyExportRequest { passphrase: passphrase.clone() };
+    let exported = client.export_signing_key("voice", &export).await.expect("exported");
     let key = keyserver::signing_key::import(&exported.encrypted_pem, &passphrase).expect("ours");
     let private: &[u8] = &key.private_key;
     // Search for bytes from the middle of the key, past the DER prefix that all keys of this type

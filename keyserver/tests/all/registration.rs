@@ -22,18 +22,13 @@ async fn a_member_registers_anywhere_and_is_rekeyed_across_the_loss_of_the_prima
         servers.wait_until_ready(index).await;
     }
     let client = servers.client(&[1, 2, 0]);
-    client
-        .put_group(&policy("voice", 7))
-        .await
-        .expect("accepted");
+    client.put_group(&policy("voice", 7)).await.expect("accepted");
     for index in 0..3 {
         wait_for_keys(&servers.client(&[index]), "voice").await;
     }
     let mut member = Member::new().await;
     member.register("m-1.member.getvpn", &KEY, 7, servers.ike_address(2));
-    member
-        .run_until("it is registered", |member| member.registrations == 1)
-        .await;
+    member.run_until("it is registered", |member| member.registrations == 1).await;
     assert_eq!(member.sender_ids.len(), 1);
     // A replica responds from its local state, which may briefly lag behind the key server that
     // registered the member.
@@ -46,31 +41,19 @@ async fn a_member_registers_anywhere_and_is_rekeyed_across_the_loss_of_the_prima
     assert_eq!(rows[0].identity, "FQDN:m-1.member.getvpn");
     assert_eq!(rows[0].key_server, "ks-2");
 
-    client
-        .rekey("voice", &RekeyRequest::default())
-        .await
-        .expect("committed");
-    member
-        .run_until("it has the first rekey", |member| member.rekeys.len() == 1)
-        .await;
+    client.rekey("voice", &RekeyRequest::default()).await.expect("committed");
+    member.run_until("it has the first rekey", |member| member.rekeys.len() == 1).await;
     servers.stop(0, Signal::SIGKILL);
     rekey_after_failover(&client).await;
-    member
-        .run_until("it has the second rekey", |member| member.rekeys.len() == 2)
-        .await;
-    assert_eq!(
-        member.registrations, 1,
-        "a failover must not cause re-registration"
-    );
+    member.run_until("it has the second rekey", |member| member.rekeys.len() == 2).await;
+    assert_eq!(member.registrations, 1, "a failover must not cause re-registration");
 
     // ks-1 rejects registrations until it learns of the new primary.
     servers.wait_until_ready(1).await;
     // A restarted member must not get the same Sender-ID again.
     let mut again = Member::new().await;
     again.register("m-1.member.getvpn", &KEY, 7, servers.ike_address(1));
-    again
-        .run_until("it is registered", |member| member.registrations == 1)
-        .await;
+    again.run_until("it is registered", |member| member.registrations == 1).await;
     assert_ne!(again.sender_ids, member.sender_ids);
 }
 
@@ -90,23 +73,16 @@ async fn a_key_server_behaves_the_same_on_ports_500_848_and_4500() {
         let server = SocketAddr::from((address, port));
         let mut member = Member::new().await;
         member.register(&format!("m-{number}.member.getvpn"), &KEY, 7, server);
-        member
-            .run_until("it is registered", |member| member.registrations == 1)
-            .await;
+        member.run_until("it is registered", |member| member.registrations == 1).await;
         members.push((member, server));
     }
     let spis = members[0].0.spis.clone();
     assert!(!spis.is_empty());
     assert!(members.iter().all(|(member, _)| member.spis == spis));
 
-    client
-        .rekey("voice", &RekeyRequest::default())
-        .await
-        .expect("committed");
+    client.rekey("voice", &RekeyRequest::default()).await.expect("committed");
     for (member, server) in &mut members {
-        member
-            .run_until("it has the rekey", |member| member.rekeys.len() == 1)
-            .await;
+        member.run_until("it has the rekey", |member| member.rekeys.len() == 1).await;
         assert_eq!(
             member.rekeyed_from,
             Some(*server),
@@ -116,9 +92,7 @@ async fn a_key_server_behaves_the_same_on_ports_500_848_and_4500() {
     retry_until("all members have acknowledged", async || {
         let rows = client.members("voice").await.expect("members");
         assert_eq!(rows.len(), 3);
-        let all = rows
-            .iter()
-            .all(|row| row.last_acknowledgement_unix_ms.is_some());
+        let all = rows.iter().all(|row| row.last_acknowledgement_unix_ms.is_some());
         all.then_some(()).ok_or(rows)
     })
     .await;
@@ -126,9 +100,7 @@ async fn a_key_server_behaves_the_same_on_ports_500_848_and_4500() {
     // register again just before leaving.
     for (number, (member, server)) in (1..).zip(&mut members) {
         member.register(&format!("m-{number}.member.getvpn"), &KEY, 7, *server);
-        member
-            .run_until("it is registered again", |member| member.registrations == 2)
-            .await;
+        member.run_until("it is registered again", |member| member.registrations == 2).await;
         assert!(member.leave(7), "{server}");
         member.run_until("it has left", |member| member.left).await;
     }
@@ -145,9 +117,7 @@ async fn member_reported_as_departed_is_removed() {
     let client = start_with_voice_group(&mut servers).await;
     let mut member = Member::new().await;
     member.register("m-1.member.getvpn", &KEY, 7, servers.ike_address(0));
-    member
-        .run_until("it is registered", |member| member.registrations == 1)
-        .await;
+    member.run_until("it is registered", |member| member.registrations == 1).await;
     drop(member);
     let rows = client.members("voice").await.expect("members");
     assert_eq!(rows.len(), 1);
@@ -155,9 +125,7 @@ async fn member_reported_as_departed_is_removed() {
         registration_ids: vec![registration_id.to_owned()],
     };
     for unknown_id in ["ffffffffffffffff", "m-1.member.getvpn"] {
-        let result = client
-            .report_departed("voice", &departed_request(unknown_id))
-            .await;
+        let result = client.report_departed("voice", &departed_request(unknown_id)).await;
         result.expect("unknown IDs are ignored");
     }
     assert_eq!(client.members("voice").await.expect("members"), rows);
@@ -174,13 +142,9 @@ async fn wrong_key_and_unknown_group_are_rejected_and_counted() {
     let client = start_with_voice_group(&mut servers).await;
     let mut member = Member::new().await;
     member.register("m-1.member.getvpn", &[1; 32], 7, servers.ike_address(0));
-    member
-        .run_until("it is refused", |member| member.failure.is_some())
-        .await;
+    member.run_until("it is refused", |member| member.failure.is_some()).await;
     member.register("m-2.member.getvpn", &KEY, 8, servers.ike_address(0));
-    member
-        .run_until("it is refused", |member| member.failure.is_some())
-        .await;
+    member.run_until("it is refused", |member| member.failure.is_some()).await;
     assert_eq!(member.registrations, 0);
     // The key server responds before it updates the metrics, so poll.
     wait_until("both are counted", || {

@@ -87,27 +87,12 @@ async fn first_node_with_lost_volume_does_not_bootstrap_second_cluster() {
     propose_commands(&cluster, 0, 0..3).await;
     // A commit needs only two key servers, so wait until the third has joined too.
     cluster.wait_until_applied(&commands(0..3)).await;
-    let incarnation = cluster
-        .node(1)
-        .consensus
-        .handle
-        .store
-        .identity()
-        .incarnation;
+    let incarnation = cluster.node(1).consensus.handle.store.identity().incarnation;
     cluster.kill(0).await;
     std::fs::remove_dir_all(cluster.directory(0)).expect("volume lost");
     cluster.restart(0).await;
     cluster.wait_until_applied(&commands(0..3)).await;
-    assert_eq!(
-        cluster
-            .node(0)
-            .consensus
-            .handle
-            .store
-            .identity()
-            .incarnation,
-        incarnation
-    );
+    assert_eq!(cluster.node(0).consensus.handle.store.identity().incarnation, incarnation);
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -151,16 +136,10 @@ async fn no_primary_and_no_commits_without_majority() {
     .await;
     let proposer = cluster.node(primary).consensus.handle.clone();
     let error = proposer
-        .propose(
-            CommandBytes::new(b"no quorum".to_vec()),
-            Duration::from_secs(2),
-        )
+        .propose(CommandBytes::new(b"no quorum".to_vec()), Duration::from_secs(2))
         .await
         .expect_err("no majority");
-    assert!(
-        matches!(error, ProposeError::NoPrimary | ProposeError::Unknown(_)),
-        "{error}"
-    );
+    assert!(matches!(error, ProposeError::NoPrimary | ProposeError::Unknown(_)), "{error}");
     assert!(cluster.node(primary).journal.commands().is_empty());
 }
 
@@ -178,9 +157,7 @@ async fn start_with_fixed_primary() -> (Cluster, usize) {
 
 fn required_resets(cluster: &Cluster, primary: usize) -> Option<u64> {
     match *cluster.node(primary).consensus.handle.role.borrow() {
-        Role::Primary {
-            required_resets, ..
-        } => Some(required_resets),
+        Role::Primary { required_resets, .. } => Some(required_resets),
         _ => None,
     }
 }
@@ -229,17 +206,9 @@ async fn an_election_waits_for_a_slow_witness_but_not_for_a_dead_one() {
     })
     .await;
     wait_until("node 0 leads", || required_resets(&cluster, 0)).await;
-    cluster
-        .node(2)
-        .journal
-        .is_unconfirmed
-        .store(true, Ordering::Relaxed);
-    *cluster
-        .node(0)
-        .journal
-        .vote_delay
-        .lock()
-        .expect("not poisoned") = Some(timing.election_maximum);
+    cluster.node(2).journal.is_unconfirmed.store(true, Ordering::Relaxed);
+    *cluster.node(0).journal.vote_delay.lock().expect("not poisoned") =
+        Some(timing.election_maximum);
     for stalled in [&rafts[0], &rafts[2]] {
         stalled.runtime_config().elect(false);
     }
@@ -248,13 +217,7 @@ async fn an_election_waits_for_a_slow_witness_but_not_for_a_dead_one() {
     assert_eq!(resets, 0);
 
     drop(rafts);
-    cluster
-        .node(2)
-        .consensus
-        .handle
-        .raft
-        .runtime_config()
-        .elect(true);
+    cluster.node(2).consensus.handle.raft.runtime_config().elect(true);
     cluster.kill(1).await;
     let is_reset = || {
         [0, 2]
@@ -284,30 +247,19 @@ async fn a_later_confirmation_does_not_hide_a_required_key_reset() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn learner_replaces_unreachable_voter() {
-    let timing = RaftTiming {
-        voter_replacement: Duration::from_secs(6),
-        ..RELAXED_TIMING
-    };
+    let timing = RaftTiming { voter_replacement: Duration::from_secs(6), ..RELAXED_TIMING };
     let mut cluster = Cluster::start_with_timing(4, timing).await;
     let primary = cluster.wait_for_primary().await;
     // The learner forwards commands as well.
     propose_commands(&cluster, 3, 0..5).await;
     cluster.wait_until_applied(&commands(0..5)).await;
     let voters = |cluster: &Cluster| -> BTreeSet<u64> {
-        cluster
-            .node(primary)
-            .consensus
-            .handle
-            .raft
-            .voter_ids()
-            .collect()
+        cluster.node(primary).consensus.handle.raft.voter_ids().collect()
     };
     let learner = cluster.node(3).consensus.handle.store.node_id();
     assert_eq!(voters(&cluster).len(), 3);
     assert!(!voters(&cluster).contains(&learner));
-    let lost = (0..3)
-        .find(|index| *index != primary)
-        .expect("three voters");
+    let lost = (0..3).find(|index| *index != primary).expect("three voters");
     cluster.kill(lost).await;
     wait_until("the learner votes", || {
         // During joint consensus the old voter is still listed, so also check the count.
@@ -369,10 +321,7 @@ async fn rejects_node_from_another_cluster() {
     cluster.wait_for_primary().await;
     let directory = tempfile::tempdir().expect("temporary directory");
     let store = open(directory.path()).expect("the store opens");
-    store
-        .set_cluster_id(RaftClusterId([66; 16]))
-        .await
-        .expect("adopted");
+    store.set_cluster_id(RaftClusterId([66; 16])).await.expect("adopted");
     let files = cluster.issue("stranger");
     let tls = Arc::new(runtime::tls::build_client_config(&files).expect("client credentials"));
     let peers = PeerPool::new(store, constant_watch(tls), Counter::default());
@@ -385,14 +334,7 @@ async fn rejects_node_from_another_cluster() {
         }
     })
     .await;
-    let own = cluster
-        .node(0)
-        .consensus
-        .handle
-        .store
-        .identity()
-        .incarnation
-        .expect("formed");
+    let own = cluster.node(0).consensus.handle.store.identity().incarnation.expect("formed");
     assert!(
         matches!(&error, CallError::Rejected(PeerRejection::Incarnation(theirs)) if *theirs == own),
         "{error}"
@@ -450,8 +392,6 @@ async fn rejects_administrator_certificate_on_raft_port() {
         matches!(error, CallError::Unreachable(_) | CallError::Closed(_)),
         "the connection was not refused: {error}"
     );
-    wait_until("the attempt is counted", || {
-        (cluster.node(0).rejected.get() > 0).then_some(())
-    })
-    .await;
+    wait_until("the attempt is counted", || (cluster.node(0).rejected.get() > 0).then_some(()))
+        .await;
 }

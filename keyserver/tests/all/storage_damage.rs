@@ -42,10 +42,7 @@ async fn bit_flip_is_detected_or_harmless() {
             Ok(mut store) => {
                 let entries = store.try_get_log_entries(0..100).await.expect("entries");
                 let vote = store.read_vote().await.expect("vote");
-                let data = store
-                    .read_snapshot()
-                    .expect("readable")
-                    .map(|(_, data)| data);
+                let data = store.read_snapshot().expect("readable").map(|(_, data)| data);
                 if entries.len() != 17
                     || vote != Some(Vote::new_committed(3, 1))
                     || data.is_none_or(|data| data.as_slice() != b"the state")

@@ -75,9 +75,7 @@ impl Application for Journal {
 
     async fn snapshot(&mut self) -> Result<SnapshotBytes, StateMachineError> {
         let commands = self.commands();
-        Ok(SnapshotBytes::new(
-            postcard::to_stdvec(&commands).expect("serialises"),
-        ))
+        Ok(SnapshotBytes::new(postcard::to_stdvec(&commands).expect("serialises")))
     }
 
     async fn restore(
@@ -108,26 +106,13 @@ pub(crate) fn entry(term: u64, index: u64, command: &str) -> Entry {
 /// Creates a store with a vote, log entries 3 to 19 and a snapshot.
 pub(crate) async fn populated_store(directory: &Path) -> Store {
     let mut store = open(directory).expect("a fresh store opens");
-    RaftLogStorage::save_vote(&mut store, &Vote::new_committed(3, 1))
-        .await
-        .expect("vote");
-    let entries: Vec<_> = (0..20)
-        .map(|index| entry(3, index, &format!("command {index}")))
-        .collect();
+    RaftLogStorage::save_vote(&mut store, &Vote::new_committed(3, 1)).await.expect("vote");
+    let entries: Vec<_> =
+        (0..20).map(|index| entry(3, index, &format!("command {index}"))).collect();
     store.blocking_append(entries).await.expect("append");
-    RaftLogStorage::save_committed(&mut store, Some(log_id(3, 17)))
-        .await
-        .expect("committed");
-    let meta = SnapshotMeta {
-        last_log_id: Some(log_id(3, 5)),
-        ..SnapshotMeta::default()
-    };
-    store
-        .save_snapshot(&meta, SnapshotBytes::new(b"the state".to_vec()))
-        .await
-        .expect("snapshot");
-    RaftLogStorage::purge(&mut store, log_id(3, 2))
-        .await
-        .expect("purge");
+    RaftLogStorage::save_committed(&mut store, Some(log_id(3, 17))).await.expect("committed");
+    let meta = SnapshotMeta { last_log_id: Some(log_id(3, 5)), ..SnapshotMeta::default() };
+    store.save_snapshot(&meta, SnapshotBytes::new(b"the state".to_vec())).await.expect("snapshot");
+    RaftLogStorage::purge(&mut store, log_id(3, 2)).await.expect("purge");
     store
 }

@@ -30,32 +30,19 @@ async fn registrations_and_rekeys_are_traced_with_child_spans_and_reasons() {
 
     let mut rejected_member = Member::new().await;
     rejected_member.register("m-2.member.getvpn", &KEY, 8, servers.ike_address(0));
-    rejected_member
-        .run_until("it is refused", |member| member.failure.is_some())
-        .await;
+    rejected_member.run_until("it is refused", |member| member.failure.is_some()).await;
     let rejected = collector.wait_for_span("registration", "refused");
     assert_eq!(span_attribute(&rejected, "getvpn.cause"), "group_not_found");
-    assert_eq!(
-        span_attribute(&rejected, "getvpn.identity"),
-        "FQDN:m-2.member.getvpn"
-    );
+    assert_eq!(span_attribute(&rejected, "getvpn.identity"), "FQDN:m-2.member.getvpn");
     assert_eq!(span_error(&rejected), "there is no such group");
-    assert!(
-        collector.child_spans(&rejected).is_empty(),
-        "nothing to commit"
-    );
+    assert!(collector.child_spans(&rejected).is_empty(), "nothing to commit");
 
     let mut member = Member::new().await;
     member.register("m-1.member.getvpn", &KEY, 7, servers.ike_address(0));
-    member
-        .run_until("it is registered", |member| member.registrations == 1)
-        .await;
+    member.run_until("it is registered", |member| member.registrations == 1).await;
     let granted = collector.wait_for_span("registration", "granted");
     assert_eq!(span_attribute(&granted, "getvpn.group"), "voice");
-    assert_eq!(
-        span_attribute(&granted, "getvpn.identity"),
-        "FQDN:m-1.member.getvpn"
-    );
+    assert_eq!(span_attribute(&granted, "getvpn.identity"), "FQDN:m-1.member.getvpn");
     assert!(span_attribute(&granted, "getvpn.remote").starts_with("127.0.0.1:"));
     assert_eq!(span_error(&granted), "");
     let names = |parts: Vec<&test_support::collector::Span>| -> Vec<String> {
@@ -63,13 +50,8 @@ async fn registrations_and_rekeys_are_traced_with_child_spans_and_reasons() {
     };
     assert_eq!(names(collector.child_spans(&granted)), ["commit"]);
 
-    client
-        .rekey("voice", &RekeyRequest::default())
-        .await
-        .expect("committed");
-    member
-        .run_until("it has the rekey", |member| member.rekeys.len() == 1)
-        .await;
+    client.rekey("voice", &RekeyRequest::default()).await.expect("committed");
+    member.run_until("it has the rekey", |member| member.rekeys.len() == 1).await;
     let rekey = collector.wait_for_span("rekey", "acknowledged");
     for (attribute, value) in [
         ("getvpn.group", "voice"),
@@ -133,9 +115,7 @@ async fn tls_collector_is_verified_with_ssl_cert_file() {
     servers.wait_until_ready(0).await;
     let mut rejected_member = Member::new().await;
     rejected_member.register("m-1.member.getvpn", &KEY, 8, servers.ike_address(0));
-    rejected_member
-        .run_until("it is refused", |member| member.failure.is_some())
-        .await;
+    rejected_member.run_until("it is refused", |member| member.failure.is_some()).await;
     let rejected = collector.wait_for_span("registration", "refused");
     assert_eq!(span_error(&rejected), "there is no such group");
 }
@@ -145,9 +125,7 @@ async fn unresponsive_collector_does_not_delay_shutdown() {
     const SPAN_COUNT: usize = 12;
     // This collector accepts connections but never reads from them.
     let silent = std::net::TcpListener::bind("127.0.0.1:0").expect("a port");
-    silent
-        .set_nonblocking(true)
-        .expect("non-blocking mode is set");
+    silent.set_nonblocking(true).expect("non-blocking mode is set");
     let address = silent.local_addr().expect("bound");
     let mut servers = Processes::prepare(1);
     servers.set_env("OTEL_EXPORTER_OTLP_ENDPOINT", format!("http://{address}"));
@@ -157,9 +135,7 @@ async fn unresponsive_collector_does_not_delay_shutdown() {
     for _ in 0..SPAN_COUNT {
         let mut rejected_member = Member::new().await;
         rejected_member.register("m-1.member.getvpn", &KEY, 8, servers.ike_address(0));
-        rejected_member
-            .run_until("it is refused", |member| member.failure.is_some())
-            .await;
+        rejected_member.run_until("it is refused", |member| member.failure.is_some()).await;
     }
     let _connection = wait_until("the exporter connects", || silent.accept().ok()).await;
     servers.signal(0, Signal::SIGTERM);

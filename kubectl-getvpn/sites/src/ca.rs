@@ -48,10 +48,7 @@ pub struct Certificate {
 impl Certificate {
     pub fn parse(der: &[u8]) -> Result<Self, Box<dyn Error>> {
         let (_, parsed) = x509_parser::parse_x509_certificate(der)?;
-        let unit = parsed
-            .subject()
-            .iter_organizational_unit()
-            .find_map(|it| it.as_str().ok());
+        let unit = parsed.subject().iter_organizational_unit().find_map(|it| it.as_str().ok());
         Ok(Self {
             der: der.to_vec(),
             serial: hex::encode(parsed.raw_serial()),
@@ -60,13 +57,10 @@ impl Certificate {
             unit: unit.unwrap_or_default().to_owned(),
             is_ca: parsed.is_ca(),
             expiry: parsed.validity().not_after.timestamp(),
-            key_id: parsed
-                .extensions()
-                .iter()
-                .find_map(|it| match it.parsed_extension() {
-                    ParsedExtension::SubjectKeyIdentifier(id) => Some(id.0.to_vec()),
-                    _ => None,
-                }),
+            key_id: parsed.extensions().iter().find_map(|it| match it.parsed_extension() {
+                ParsedExtension::SubjectKeyIdentifier(id) => Some(id.0.to_vec()),
+                _ => None,
+            }),
         })
     }
 
@@ -76,9 +70,7 @@ impl Certificate {
             return Ok(Vec::new());
         }
         let all = pem::read_certificates(path).map_err(error_with_path(path))?;
-        all.iter()
-            .map(|it| Self::parse(it).map_err(error_with_path(path)))
-            .collect()
+        all.iter().map(|it| Self::parse(it).map_err(error_with_path(path))).collect()
     }
 
     pub fn read(path: &Path) -> Result<Option<Self>, CaError> {
@@ -164,9 +156,7 @@ impl Ca {
         let chain = pem::read_certificates(certificate).map_err(error_with_path(certificate))?;
         let pair = load_key(key)?;
         let public_key = pair.public_key_raw();
-        let own = chain
-            .iter()
-            .find(|der| der.windows(public_key.len()).any(|it| it == public_key));
+        let own = chain.iter().find(|der| der.windows(public_key.len()).any(|it| it == public_key));
         let own = own.ok_or_else(|| {
             error_with_path(key)(format!("is not the key of {}", certificate.display()))
         })?;
@@ -188,9 +178,7 @@ impl Ca {
             params.use_authority_key_identifier_extension = true;
             params.key_usages = vec![KeyUsagePurpose::DigitalSignature];
             params.extended_key_usages = vec![ClientAuth];
-            params
-                .extended_key_usages
-                .extend(subject.hosts.first().map(|_| ServerAuth));
+            params.extended_key_usages.extend(subject.hosts.first().map(|_| ServerAuth));
             let der = self.sign_with_exact_name(
                 params.signed_by(key, &self.issuer)?.der(),
                 IssuerField::Certificate,

@@ -24,10 +24,7 @@ pub fn build(
             port: STANDARD_IKE_PORT,
             nat_traversal_port: 4500,
         },
-        identity: IdentityPattern {
-            kind: IdentityKind::Fqdn,
-            value: identity,
-        },
+        identity: IdentityPattern { kind: IdentityKind::Fqdn, value: identity },
         authentication: config::Authentication::default(),
         cooperative: config::CooperativeConfig {
             listen: (address, RAFT_PORT).into(),

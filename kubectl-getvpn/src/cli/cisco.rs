@@ -14,11 +14,7 @@ const fn map_cisco_command(
     getvpn: &'static str,
     note: &'static str,
 ) -> CommandEquivalent {
-    CommandEquivalent {
-        cisco,
-        getvpn,
-        note,
-    }
+    CommandEquivalent { cisco, getvpn, note }
 }
 
 /// Cisco GET VPN commands and their getvpn equivalents, grouped by topic.
@@ -59,11 +55,7 @@ pub const COMMAND_EQUIVALENTS: &[CommandEquivalent] = &[
         "kubectl getvpn groups wan -o wide",
         "Sender-IDs used and remaining in this epoch.",
     ),
-    map_cisco_command(
-        "show crypto gdoi gm",
-        "kubectl getvpn encrypt-status web-0",
-        "",
-    ),
+    map_cisco_command("show crypto gdoi gm", "kubectl getvpn encrypt-status web-0", ""),
     map_cisco_command(
         "show crypto gdoi gm rekey detail",
         "kubectl getvpn encrypt-status web-0 -o yaml",
@@ -99,11 +91,7 @@ pub const COMMAND_EQUIVALENTS: &[CommandEquivalent] = &[
         "kubectl getvpn rekey wan --dry-run",
         "Omit `--dry-run` to send the rekey.",
     ),
-    map_cisco_command(
-        "crypto gdoi ks rekey replace-now",
-        "kubectl getvpn rekey wan --replace",
-        "",
-    ),
+    map_cisco_command("crypto gdoi ks rekey replace-now", "kubectl getvpn rekey wan --replace", ""),
     map_cisco_command(
         "clear crypto gdoi",
         "kubectl getvpn reregister web-0 --fresh",
@@ -119,11 +107,7 @@ pub const COMMAND_EQUIVALENTS: &[CommandEquivalent] = &[
         "kubectl getvpn rsa rotate wan",
         "The first key is generated automatically.",
     ),
-    map_cisco_command(
-        "show crypto key mypubkey rsa",
-        "kubectl getvpn rsa show wan",
-        "",
-    ),
+    map_cisco_command("show crypto key mypubkey rsa", "kubectl getvpn rsa show wan", ""),
     map_cisco_command("crypto key export rsa", "kubectl getvpn rsa export wan", ""),
     map_cisco_command(
         "crypto key import rsa",
@@ -174,9 +158,7 @@ mod tests {
             "debug crypto gdoi",
         ] {
             assert!(
-                COMMAND_EQUIVALENTS
-                    .iter()
-                    .any(|known| known.cisco == cisco_command),
+                COMMAND_EQUIVALENTS.iter().any(|known| known.cisco == cisco_command),
                 "{cisco_command}: no equivalent command"
             );
         }

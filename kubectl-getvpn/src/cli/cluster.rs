@@ -82,12 +82,7 @@ pub struct ProtectArgs {
     #[arg(long, conflicts_with = "kind")]
     pub all: bool,
     /// With --all, leave these namespaces out; may be repeated
-    #[arg(
-        long,
-        value_name = "NAMESPACE",
-        value_delimiter = ',',
-        conflicts_with = "kind"
-    )]
+    #[arg(long, value_name = "NAMESPACE", value_delimiter = ',', conflicts_with = "kind")]
     pub except: Vec<String>,
     /// With --all, do not ask
     #[arg(long, conflicts_with = "kind")]
@@ -154,13 +149,7 @@ pub struct ProtectArgs {
     #[arg(long)]
     pub dry_run: bool,
     /// With --dry-run, print only this part, for a file of its own
-    #[arg(
-        long,
-        value_enum,
-        ignore_case = true,
-        value_name = "PART",
-        requires = "dry_run"
-    )]
+    #[arg(long, value_enum, ignore_case = true, value_name = "PART", requires = "dry_run")]
     pub only: Option<Part>,
     /// With --dry-run, leave out the Namespaces, because other files have them
     #[arg(long, requires = "dry_run")]

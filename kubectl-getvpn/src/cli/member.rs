@@ -94,19 +94,16 @@ pub struct AddHostArgs {
 
 pub(super) fn parse_network(text: &str) -> Result<IpNet, String> {
     let text = text.trim();
-    match text
-        .parse::<IpAddr>()
-        .map(IpNet::from)
-        .or_else(|_| text.parse())
-    {
+    match text.parse::<IpAddr>().map(IpNet::from).or_else(|_| text.parse()) {
         Ok(network) if network == network.trunc() => Ok(network),
         Ok(network) => Err(format!(
             "write {} for the address, or {} for the network",
             network.addr(),
             network.trunc()
         )),
-        Err(_) => Err(
-            "must be an address such as 192.0.2.40, or a network such as 10.7.0.0/16".to_owned(),
-        ),
+        Err(_) => {
+            Err("must be an address such as 192.0.2.40, or a network such as 10.7.0.0/16"
+                .to_owned())
+        }
     }
 }

@@ -9,13 +9,7 @@ use clap::{Args, Subcommand};
 #[derive(Args)]
 pub struct SiteArgs {
     /// Directory with the site's configuration, certificates and keys
-    #[arg(
-        short,
-        long,
-        global = true,
-        env = "GETVPN_SITE",
-        default_value = "getvpn-site"
-    )]
+    #[arg(short, long, global = true, env = "GETVPN_SITE", default_value = "getvpn-site")]
     pub directory: PathBuf,
     #[command(subcommand)]
     pub command: SiteCommand,

@@ -20,11 +20,7 @@ use super::hosts::list_nodes;
 
 /// Returns `NAMESPACE/NAME`.
 pub fn namespaced_name(object: &impl ResourceExt) -> String {
-    format!(
-        "{}/{}",
-        object.namespace().unwrap_or_default(),
-        object.name_any()
-    )
+    format!("{}/{}", object.namespace().unwrap_or_default(), object.name_any())
 }
 
 /// Returns the pod whose `status.podIP` is `address`. Searches only the current namespace if
@@ -48,9 +44,7 @@ async fn find_address_owner(connection: &Connection, address: IpAddr) -> Option<
         return Some(format!("pod {}", namespaced_name(&pod)));
     }
     let nodes = list_nodes(connection).await.ok()?;
-    let node = nodes
-        .iter()
-        .find(|it| node_source_addresses(it, &|_| false).contains(&address))?;
+    let node = nodes.iter().find(|it| node_source_addresses(it, &|_| false).contains(&address))?;
     Some(format!("node {}", node.name_any()))
 }
 
@@ -80,16 +74,10 @@ pub async fn resolve_dropped_packet_sources(
         object: &'a mut Value,
         field: &str,
     ) -> impl Iterator<Item = &'a mut Value> + use<'a> {
-        object
-            .get_mut(field)
-            .and_then(Value::as_array_mut)
-            .into_iter()
-            .flatten()
+        object.get_mut(field).and_then(Value::as_array_mut).into_iter().flatten()
     }
     let mut cache: BTreeMap<IpAddr, Option<String>> = BTreeMap::new();
-    let groups = states
-        .into_iter()
-        .flat_map(|it| array_items_mut(it, "groups"));
+    let groups = states.into_iter().flat_map(|it| array_items_mut(it, "groups"));
     for offender in groups.flat_map(|it| array_items_mut(it, "lastOffenders")) {
         let Some(address) = offender["source"].as_str().and_then(|it| it.parse().ok()) else {
             continue;
@@ -111,20 +99,11 @@ pub async fn list_services(
     let services: Vec<Service> = namespaced.list(None, "list Services").await?;
     let slices: Vec<EndpointSlice> = namespaced.list(None, "list EndpointSlices").await?;
     let (services, slices) = (Vec::from_iter(&services), Vec::from_iter(&slices));
-    Ok(find_services_for_dnat(
-        &services,
-        &slices,
-        &[],
-        &[],
-        &ALL_NETWORKS,
-    ))
+    Ok(find_services_for_dnat(&services, &slices, &[], &[], &ALL_NETWORKS))
 }
 
 /// Returns the node that a pod runs on. The node determines which Service endpoints the pod uses.
 pub fn pod_location(pod: &Pod) -> PodLocation {
     let node = pod.spec.as_ref().and_then(|it| it.node_name.clone());
-    PodLocation {
-        node: node.unwrap_or_default(),
-        ..PodLocation::default()
-    }
+    PodLocation { node: node.unwrap_or_default(), ..PodLocation::default() }
 }

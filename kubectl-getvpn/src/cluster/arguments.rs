@@ -47,21 +47,16 @@ pub(crate) fn parse_duration(text: &str) -> Result<Duration, String> {
     // Reject negative and very large numbers first, because they make kube's duration parser panic.
     let in_range = text.len() <= 64
         && !text.contains('-')
-        && text
-            .split(|c: char| !c.is_ascii_digit())
-            .all(|digits| digits.len() <= 12);
-    let unit = if text.contains(char::is_alphabetic) {
-        ""
-    } else {
-        "s"
-    };
+        && text.split(|c: char| !c.is_ascii_digit()).all(|digits| digits.len() <= 12);
+    let unit = if text.contains(char::is_alphabetic) { "" } else { "s" };
     let parsed = in_range.then(|| format!("{text}{unit}").parse::<kube::core::Duration>());
     match parsed.and_then(Result::ok).map(Duration::from) {
         Some(Duration::ZERO) => Ok(MAX_DURATION),
         Some(duration) => Ok(duration.min(MAX_DURATION)),
-        None => Err(
-            "must be a number of seconds, or a duration such as 500ms, 10s, 1m30s or 2h".to_owned(),
-        ),
+        None => {
+            Err("must be a number of seconds, or a duration such as 500ms, 10s, 1m30s or 2h"
+                .to_owned())
+        }
     }
 }
 
@@ -89,23 +84,10 @@ mod tests {
 
     #[test]
     fn accepts_only_multicast_prefixes() {
-        for text in [
-            "224.0.0.0/4",
-            "239.1.0.0/16",
-            "224.0.0.251",
-            "FF02::FB",
-            "ff00::/8",
-        ] {
+        for text in ["224.0.0.0/4", "239.1.0.0/16", "224.0.0.251", "FF02::FB", "ff00::/8"] {
             assert!(parse_multicast_prefix(text).is_ok(), "{text}");
         }
-        for text in [
-            "10.0.0.0/8",
-            "224.0.0.0/3",
-            "0.0.0.0/0",
-            "::/0",
-            "239.1.1.1/16",
-            "mdns",
-        ] {
+        for text in ["10.0.0.0/8", "224.0.0.0/3", "0.0.0.0/0", "::/0", "239.1.1.1/16", "mdns"] {
             assert!(parse_multicast_prefix(text).is_err(), "{text}");
         }
     }

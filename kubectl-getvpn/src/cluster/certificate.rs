@@ -161,9 +161,7 @@ fn extract_issued_certificates(
 fn split_chain_and_ca(certificates: &str) -> Option<(&str, &str)> {
     let last = certificates.rfind(PEM_CERTIFICATE_HEADER)?;
     let (chain, trust) = certificates.split_at_checked(last)?;
-    chain
-        .contains(PEM_CERTIFICATE_HEADER)
-        .then_some((chain, trust))
+    chain.contains(PEM_CERTIFICATE_HEADER).then_some((chain, trust))
 }
 
 /// Replaces a file atomically, because a running member may read it at any time.
@@ -199,18 +197,10 @@ mod tests {
     fn key_is_generated_once_with_mode_0600() {
         let directory = tempfile::tempdir().expect("a directory");
         let path = directory.path().join(KEY_FILE);
-        let generated = load_or_generate_key(&path)
-            .expect("key is generated")
-            .serialize_pem();
-        let mode = fs::metadata(&path)
-            .expect("key file exists")
-            .permissions()
-            .mode();
+        let generated = load_or_generate_key(&path).expect("key is generated").serialize_pem();
+        let mode = fs::metadata(&path).expect("key file exists").permissions().mode();
         assert_eq!(mode & 0o777, 0o600);
-        assert_eq!(
-            load_or_generate_key(&path).expect("kept").serialize_pem(),
-            generated
-        );
+        assert_eq!(load_or_generate_key(&path).expect("kept").serialize_pem(), generated);
         fs::write(&path, "no key").expect("written");
         let error = load_or_generate_key(&path)
             .expect_err("an invalid key file is not replaced")
@@ -220,10 +210,7 @@ mod tests {
 
     #[test]
     fn finished_csr_yields_chain_and_ca_or_rejection_reason() {
-        assert!(
-            !is_csr_finished(&status("Approved", None)),
-            "approved but not yet issued"
-        );
+        assert!(!is_csr_finished(&status("Approved", None)), "approved but not yet issued");
         let (leaf, ca) = (
             format!("{PEM_CERTIFICATE_HEADER}\nown\n"),
             format!("{PEM_CERTIFICATE_HEADER}\nauthority\n"),
@@ -233,10 +220,7 @@ mod tests {
         assert!(is_csr_finished(&issued));
         let (certificates, message) = extract_issued_certificates(issued).expect("issued");
         assert_eq!(message, "in words");
-        assert_eq!(
-            split_chain_and_ca(&certificates),
-            Some((leaf.as_str(), ca.as_str()))
-        );
+        assert_eq!(split_chain_and_ca(&certificates), Some((leaf.as_str(), ca.as_str())));
         assert_eq!(split_chain_and_ca(&leaf), None);
         for kind in ["Denied", "Failed"] {
             assert!(is_csr_finished(&status(kind, None)));

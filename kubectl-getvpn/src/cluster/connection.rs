@@ -58,10 +58,8 @@ impl Connection {
             let message = "--as-group needs --as to specify the user to impersonate";
             return Err(ClusterError::Usage(message.to_owned()));
         }
-        let options = KubeConfigOptions {
-            context: args.context.clone(),
-            ..KubeConfigOptions::default()
-        };
+        let options =
+            KubeConfigOptions { context: args.context.clone(), ..KubeConfigOptions::default() };
         let kubeconfig = load_kubeconfig(args)?;
         let cluster_name = kubeconfig.as_ref().and_then(|file| {
             let name = args.context.as_ref().or(file.current_context.as_ref())?;
@@ -80,10 +78,7 @@ impl Connection {
             config.auth_info.impersonate.clone_from(&args.user);
             config.auth_info.impersonate_groups = Some(args.user_groups.clone());
         }
-        let namespace = args
-            .namespace
-            .clone()
-            .unwrap_or_else(|| config.default_namespace.clone());
+        let namespace = args.namespace.clone().unwrap_or_else(|| config.default_namespace.clone());
         let server = config.cluster_url.to_string();
         let timeout = args.request_timeout.map(TimeoutLayer).unwrap_or_default();
         let builder =
@@ -109,11 +104,7 @@ impl Connection {
     /// Returns an API handle for listing: cluster-wide with `--all-namespaces`, otherwise
     /// namespaced.
     pub fn api_for_listing<K: NamespacedResource>(&self) -> Api<K> {
-        if self.all_namespaces {
-            Api::all(self.client.clone())
-        } else {
-            self.namespaced_api()
-        }
+        if self.all_namespaces { Api::all(self.client.clone()) } else { self.namespaced_api() }
     }
 
     /// Lists objects through [`Self::api_for_listing`] with an optional label selector. `operation`
@@ -147,11 +138,7 @@ impl Connection {
 
     /// Returns a copy of this connection scoped to `namespace`.
     pub fn with_namespace(&self, namespace: &str) -> Self {
-        Self {
-            namespace: namespace.to_owned(),
-            all_namespaces: false,
-            ..self.clone()
-        }
+        Self { namespace: namespace.to_owned(), all_namespaces: false, ..self.clone() }
     }
 
     /// Returns a copy of this connection that ignores `--all-namespaces`.
@@ -161,48 +148,30 @@ impl Connection {
 
     /// Returns a copy of this connection that lists across all namespaces.
     pub fn with_all_namespaces(&self) -> Self {
-        Self {
-            all_namespaces: true,
-            ..self.clone()
-        }
+        Self { all_namespaces: true, ..self.clone() }
     }
 
     /// Returns a copy whose writes pass validation and admission, and are then discarded. A command
     /// that writes several objects tries them with it first, so that a refusal changes nothing.
     pub fn dry_run(&self) -> Self {
-        Self {
-            is_dry_run: true,
-            ..self.clone()
-        }
+        Self { is_dry_run: true, ..self.clone() }
     }
 
     pub fn patch_params(&self) -> PatchParams {
-        PatchParams {
-            dry_run: self.is_dry_run,
-            ..PatchParams::default()
-        }
+        PatchParams { dry_run: self.is_dry_run, ..PatchParams::default() }
     }
 
     /// Returns the parameters of a server-side apply.
     pub fn apply_params(&self) -> PatchParams {
-        PatchParams {
-            dry_run: self.is_dry_run,
-            ..PatchParams::apply(FIELD_MANAGER)
-        }
+        PatchParams { dry_run: self.is_dry_run, ..PatchParams::apply(FIELD_MANAGER) }
     }
 
     pub fn post_params(&self) -> PostParams {
-        PostParams {
-            dry_run: self.is_dry_run,
-            ..PostParams::default()
-        }
+        PostParams { dry_run: self.is_dry_run, ..PostParams::default() }
     }
 
     pub fn delete_params(&self) -> DeleteParams {
-        DeleteParams {
-            dry_run: self.is_dry_run,
-            ..DeleteParams::background()
-        }
+        DeleteParams { dry_run: self.is_dry_run, ..DeleteParams::background() }
     }
 
     /// Applies a JSON merge patch, and returns the result. A missing object is not an error.
@@ -241,9 +210,7 @@ where
 {
     let objects = api.list(parameters).await?.into_iter();
     let valid = objects.filter_map(|Decoded(object)| {
-        object
-            .inspect_err(|error| runtime::print_error!("note: {error}"))
-            .ok()
+        object.inspect_err(|error| runtime::print_error!("note: {error}")).ok()
     });
     Ok(valid.collect())
 }
@@ -257,16 +224,11 @@ fn wrap_kubeconfig_error(error: &dyn std::error::Error) -> ClusterError {
 fn load_kubeconfig(args: &ClusterArguments) -> Result<Option<Kubeconfig>, ClusterError> {
     if let Some(path) = &args.kubeconfig {
         let read = Kubeconfig::read_from(path);
-        return read
-            .map(Some)
-            .map_err(|error| wrap_kubeconfig_error(&error));
+        return read.map(Some).map_err(|error| wrap_kubeconfig_error(&error));
     }
     let paths = std::env::var_os("KUBECONFIG").unwrap_or_default();
-    let read = if paths.is_empty() {
-        Kubeconfig::read().map(Some)
-    } else {
-        merge_kubeconfigs(&paths)
-    };
+    let read =
+        if paths.is_empty() { Kubeconfig::read().map(Some) } else { merge_kubeconfigs(&paths) };
     match read {
         Err(KubeconfigError::ReadConfig(error, _))
             if error.kind() == std::io::ErrorKind::NotFound =>

@@ -73,10 +73,7 @@ impl ProbeOutcome {
             None => error,
         });
         let plaintext = self.clear.max(other.clear);
-        Self {
-            error,
-            clear: plaintext,
-        }
+        Self { error, clear: plaintext }
     }
 }
 
@@ -104,12 +101,7 @@ pub fn compute_counter_delta(pod: &str, before: &Value, after: &Value) -> Counte
         let now = after.pointer(pointer).and_then(Value::as_object);
         now.into_iter()
             .flatten()
-            .map(|(name, it)| {
-                (
-                    name.clone(),
-                    count(it).saturating_sub(count(&earlier[name])),
-                )
-            })
+            .map(|(name, it)| (name.clone(), count(it).saturating_sub(count(&earlier[name]))))
             .filter(|(_, growth)| *growth > 0)
             .collect()
     };
@@ -198,16 +190,12 @@ async fn exec_probe_in_pod(connection: &Connection, pod: &str, flow: Flow) -> Pr
     let output =
         member::retry_by_port_forward(output, connection, pod, PROBE_PATH, Some(json!(request)))
             .await;
-    let outcome = output
-        .map_err(|error| explain_outdated_sidecar(error).to_string())
-        .and_then(|output| {
+    let outcome =
+        output.map_err(|error| explain_outdated_sidecar(error).to_string()).and_then(|output| {
             serde_json::from_str(&output)
                 .map_err(|error| format!("member {pod} returned an invalid probe result: {error}"))
         });
-    outcome.unwrap_or_else(|error| ProbeOutcome {
-        error: Some(error),
-        clear: None,
-    })
+    outcome.unwrap_or_else(|error| ProbeOutcome { error: Some(error), clear: None })
 }
 
 /// Replaces a sidecar's command-line usage error with a hint that the sidecar is outdated.
@@ -272,10 +260,7 @@ mod tests {
         let difference = compute_counter_delta("a", &state(10, 1, 2), &state(14, 1, 5));
         assert_eq!((difference.encrypted, difference.decrypted), (4, 4));
         assert_eq!(difference.clear_dropped, 0);
-        assert_eq!(
-            difference.dropped,
-            BTreeMap::from([("replayed".to_owned(), 3)])
-        );
+        assert_eq!(difference.dropped, BTreeMap::from([("replayed".to_owned(), 3)]));
     }
 
     #[test]
@@ -292,14 +277,8 @@ mod tests {
 
     #[test]
     fn missing_response_fails_and_unprotected_pairs_are_ignored() {
-        assert!(all_probes_passed(&[
-            probe(Some(true), Some(0)),
-            probe(None, None)
-        ]));
-        assert!(!all_probes_passed(&[
-            probe(Some(true), Some(0)),
-            probe(Some(false), Some(0))
-        ]));
+        assert!(all_probes_passed(&[probe(Some(true), Some(0)), probe(None, None)]));
+        assert!(!all_probes_passed(&[probe(Some(true), Some(0)), probe(Some(false), Some(0))]));
     }
 
     #[test]
@@ -314,10 +293,7 @@ mod tests {
         let parse = |text: &str| serde_json::from_str::<ProbeOutcome>(text).expect("an outcome");
         let succeeded = || parse(r#"{"error":null,"clear":0}"#);
         let timed_out = || parse(r#"{"error":"no answer","clear":3}"#);
-        let expected = ProbeOutcome {
-            error: None,
-            clear: Some(3),
-        };
+        let expected = ProbeOutcome { error: None, clear: Some(3) };
         assert_eq!(succeeded().merge_reverse_probe(timed_out()), expected);
         assert_eq!(timed_out().merge_reverse_probe(succeeded()), timed_out());
     }

@@ -68,10 +68,7 @@ fn sort_by_urgency(mut findings: Vec<Finding>) -> Vec<Finding> {
     // List a key mismatch between key servers first, because it can be the cause of any other
     // finding.
     findings.sort_by_cached_key(|finding| {
-        (
-            finding.reason != REASON_KEY_SERVER_MISMATCH,
-            finding.clone(),
-        )
+        (finding.reason != REASON_KEY_SERVER_MISMATCH, finding.clone())
     });
     findings.dedup();
     findings

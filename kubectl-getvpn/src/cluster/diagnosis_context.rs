@@ -155,16 +155,11 @@ pub async fn fetch_latest_event_message(
     field_selector: &str,
 ) -> Option<String> {
     let events = connection.namespaced_api::<Event>();
-    let events = events
-        .list(&ListParams::default().fields(field_selector))
-        .await;
+    let events = events.list(&ListParams::default().fields(field_selector)).await;
     let events = events.ok()?.into_iter();
     events
         .max_by_key(|event| {
-            event
-                .last_timestamp
-                .clone()
-                .or(event.metadata.creation_timestamp.clone())
+            event.last_timestamp.clone().or(event.metadata.creation_timestamp.clone())
         })?
         .message
 }
@@ -183,22 +178,11 @@ fn selects_no_pods(object: &Resource) -> bool {
 async fn list_pod_template_labels(connection: &Connection) -> Vec<BTreeMap<String, String>> {
     let params = ListParams::default();
     let mut templates = Vec::new();
-    if let Ok(deployments) = connection
-        .namespaced_api::<Deployment>()
-        .list(&params)
-        .await
-    {
-        let specs = deployments
-            .items
-            .into_iter()
-            .filter_map(|workload| workload.spec);
+    if let Ok(deployments) = connection.namespaced_api::<Deployment>().list(&params).await {
+        let specs = deployments.items.into_iter().filter_map(|workload| workload.spec);
         templates.extend(specs.map(|spec| spec.template));
     }
-    if let Ok(sets) = connection
-        .namespaced_api::<StatefulSet>()
-        .list(&params)
-        .await
-    {
+    if let Ok(sets) = connection.namespaced_api::<StatefulSet>().list(&params).await {
         let specs = sets.items.into_iter().filter_map(|workload| workload.spec);
         templates.extend(specs.map(|spec| spec.template));
     }
@@ -206,9 +190,7 @@ async fn list_pod_template_labels(connection: &Connection) -> Vec<BTreeMap<Strin
         let specs = jobs.items.into_iter().filter_map(|workload| workload.spec);
         templates.extend(specs.filter_map(|spec| Some(spec.job_template.spec?.template)));
     }
-    let labels = templates
-        .into_iter()
-        .filter_map(|template| template.metadata?.labels);
+    let labels = templates.into_iter().filter_map(|template| template.metadata?.labels);
     labels.collect()
 }
 
@@ -218,18 +200,11 @@ async fn find_pod_creation_failures(
     connection: &Connection,
     snapshot: &NamespaceSnapshot,
 ) -> Vec<(String, String)> {
-    let groups = snapshot
-        .resources
-        .iter()
-        .filter_map(Resource::as_group)
-        .filter(|group| {
-            let desired = group.spec.key_servers.as_ref().map(|spec| spec.replicas);
-            let status = group
-                .status
-                .as_ref()
-                .and_then(|status| status.key_servers.as_ref());
-            status.map(|status| status.replicas) < desired
-        });
+    let groups = snapshot.resources.iter().filter_map(Resource::as_group).filter(|group| {
+        let desired = group.spec.key_servers.as_ref().map(|spec| spec.replicas);
+        let status = group.status.as_ref().and_then(|status| status.key_servers.as_ref());
+        status.map(|status| status.replicas) < desired
+    });
     let mut found = Vec::new();
     for group in groups {
         let set = names::key_server_set_name(&group.name_any());
@@ -262,11 +237,8 @@ pub async fn fetch_operator_objects(
     let installation = &Installation::find(connection).await?;
     let lease = format!("metadata.name={}", rbac::LEADER_LEASE_NAME);
     Ok(OperatorObjects {
-        pods: list_operator_objects(
-            installation,
-            &ListParams::default().labels(OPERATOR_SELECTOR),
-        )
-        .await?,
+        pods: list_operator_objects(installation, &ListParams::default().labels(OPERATOR_SELECTOR))
+            .await?,
         leases: list_operator_objects(installation, &ListParams::default().fields(&lease)).await?,
     })
 }
@@ -332,9 +304,7 @@ mod tests {
     #[tokio::test]
     async fn missing_operator_is_reported_in_a_namespace_without_resources() {
         let (api, mut snapshots) = (mock_connection(false).await, BTreeMap::new());
-        collect_pod_and_operator_state(&api, &mut snapshots)
-            .await
-            .expect("API requests succeed");
+        collect_pod_and_operator_state(&api, &mut snapshots).await.expect("API requests succeed");
         let finding = snapshots["shop"].operator_finding.as_ref();
         assert_eq!(finding.expect("a finding").reason, "NoOperator");
     }
@@ -350,11 +320,7 @@ mod tests {
             let snapshot = &snapshots["shop"];
             assert_eq!(snapshot.other_pods.len(), 1);
             assert_eq!(note.is_some(), forbidden, "{note:?}");
-            assert_eq!(
-                snapshot.operator_finding.is_none(),
-                forbidden,
-                "{snapshot:?}"
-            );
+            assert_eq!(snapshot.operator_finding.is_none(), forbidden, "{snapshot:?}");
         }
     }
 }

@@ -17,10 +17,7 @@ pub enum ClusterError {
     NoCluster(String),
     /// A request to the API server failed.
     #[error("cannot {operation}: {}", describe_api_error(.source))]
-    Api {
-        operation: String,
-        source: Box<kube::Error>,
-    },
+    Api { operation: String, source: Box<kube::Error> },
     /// The API server could not be reached.
     #[error("{error}; the kubeconfig context uses the API server {server}")]
     Unreachable {
@@ -57,11 +54,7 @@ pub enum ClusterError {
     Prometheus { url: String, message: String },
     /// A file could not be read or written.
     #[error("cannot {action} {}: {source}", path.display())]
-    File {
-        action: &'static str,
-        path: PathBuf,
-        source: std::io::Error,
-    },
+    File { action: &'static str, path: PathBuf, source: std::io::Error },
 }
 
 /// Returns the API server's error message, or the cause chain of a transport error.
@@ -119,10 +112,7 @@ impl ClusterError {
     pub fn with_server_url(self, server: &str) -> Self {
         match self {
             Self::Api { ref source, .. } if matches!(**source, kube::Error::Service(_)) => {
-                Self::Unreachable {
-                    server: server.to_owned(),
-                    error: Box::new(self),
-                }
+                Self::Unreachable { server: server.to_owned(), error: Box::new(self) }
             }
             other => other,
         }
@@ -131,10 +121,7 @@ impl ClusterError {
     /// Returns a closure that wraps a Kubernetes error with the failed operation.
     pub(crate) fn wrap_api_error(operation: impl Into<String>) -> impl FnOnce(kube::Error) -> Self {
         let operation = operation.into();
-        move |source| Self::Api {
-            operation,
-            source: Box::new(source),
-        }
+        move |source| Self::Api { operation, source: Box::new(source) }
     }
 
     /// Returns a closure that wraps an I/O error with the failed action and the path.
@@ -142,18 +129,11 @@ impl ClusterError {
         action: &'static str,
         path: impl AsRef<Path>,
     ) -> impl Fn(std::io::Error) -> Self {
-        move |source| Self::File {
-            action,
-            path: path.as_ref().to_owned(),
-            source,
-        }
+        move |source| Self::File { action, path: path.as_ref().to_owned(), source }
     }
 
     /// Wraps an error from the key server admin API, including its cause chain.
     pub(crate) fn from_admin_error(group: &str, error: &ClientError) -> Self {
-        Self::KeyServers {
-            group: group.to_owned(),
-            message: runtime::format_error_chain(error),
-        }
+        Self::KeyServers { group: group.to_owned(), message: runtime::format_error_chain(error) }
     }
 }

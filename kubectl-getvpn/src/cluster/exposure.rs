@@ -81,41 +81,18 @@ impl PeerIndex {
         let mut owners = BTreeMap::<_, Vec<_>>::new();
         let mut add = |addresses: Vec<IpAddr>, peer: FlowPeer, time: RangeInclusive<i64>| {
             for address in addresses {
-                owners
-                    .entry(address)
-                    .or_default()
-                    .push((peer.clone(), time.clone()));
+                owners.entry(address).or_default().push((peer.clone(), time.clone()));
             }
         };
         let nodes_and_services = (nodes.iter())
-            .map(|it| {
-                (
-                    node_source_addresses(it, &|_| false),
-                    format!("node {}", it.name_any()),
-                )
-            })
+            .map(|it| (node_source_addresses(it, &|_| false), format!("node {}", it.name_any())))
             .chain(services.iter().map(|it| {
-                (
-                    cluster_ips_of_service(it),
-                    format!("Service {}", namespaced_name(it)),
-                )
+                (cluster_ips_of_service(it), format!("Service {}", namespaced_name(it)))
             }));
         for (addresses, name) in nodes_and_services {
-            add(
-                addresses,
-                FlowPeer {
-                    name,
-                    selector: None,
-                    is_pod: false,
-                },
-                i64::MIN..=i64::MAX,
-            );
+            add(addresses, FlowPeer { name, selector: None, is_pod: false }, i64::MIN..=i64::MAX);
         }
-        let cidrs = nodes
-            .iter()
-            .flat_map(|it| &it.spec)
-            .flat_map(|it| &it.pod_cidrs)
-            .flatten();
+        let cidrs = nodes.iter().flat_map(|it| &it.spec).flat_map(|it| &it.pod_cidrs).flatten();
         let mut pod_networks: BTreeSet<IpNet> = cidrs.filter_map(|it| it.parse().ok()).collect();
         for pod in pods.iter().filter(|it| !uses_host_network(it)) {
             for address in pod_ip_addresses(pod) {
@@ -128,26 +105,12 @@ impl PeerIndex {
             let (namespace, mut labels) =
                 (pod.namespace().unwrap_or_default(), pod.labels().clone());
             labels.retain(|key, _| WORKLOAD_LABEL_KEYS.contains(&key.as_str()));
-            let name = owning_workload(pod).map_or_else(
-                || namespaced_name(pod),
-                |(_, name)| format!("{namespace}/{name}"),
-            );
+            let name = owning_workload(pod)
+                .map_or_else(|| namespaced_name(pod), |(_, name)| format!("{namespace}/{name}"));
             let selector = (!labels.is_empty()).then_some((namespace, labels));
-            add(
-                pod_ip_addresses(pod),
-                FlowPeer {
-                    name,
-                    selector,
-                    is_pod: true,
-                },
-                lifetime(pod),
-            );
+            add(pod_ip_addresses(pod), FlowPeer { name, selector, is_pod: true }, lifetime(pod));
         }
-        Self {
-            owners,
-            pod_networks,
-            hosts: Vec::new(),
-        }
+        Self { owners, pod_networks, hosts: Vec::new() }
     }
 
     pub fn with_hosts(self, hosts: Vec<GroupMember>) -> Self {
@@ -161,10 +124,8 @@ impl PeerIndex {
         let latest = owners.max_by_key(|(_, lifetime)| *lifetime.start());
         latest.map_or_else(
             || FlowPeer {
-                name: (self.hosts.iter().find(|it| has_address(it, address))).map_or_else(
-                    || address.to_string(),
-                    |it| format!("host {}", it.name_any()),
-                ),
+                name: (self.hosts.iter().find(|it| has_address(it, address)))
+                    .map_or_else(|| address.to_string(), |it| format!("host {}", it.name_any())),
                 selector: None,
                 is_pod: self.pod_networks.iter().any(|it| it.contains(&address)),
             },
@@ -175,26 +136,10 @@ impl PeerIndex {
     /// Aggregates flows into rows, merging peers that belong to the same workload.
     pub fn aggregate_flows(&self, flows: &[ExposedFlow]) -> Vec<UnencryptedFlowRow> {
         let mut rows = BTreeMap::new();
-        for (flow, address) in flows
-            .iter()
-            .filter_map(|it| Some((it, it.peer.parse().ok()?)))
-        {
+        for (flow, address) in flows.iter().filter_map(|it| Some((it, it.peer.parse().ok()?))) {
             let peer = self.find_owner(address, &flow.last_seen_time);
-            let ExposedFlow {
-                direction,
-                protocol_number,
-                port,
-                reason,
-                ..
-            } = *flow;
-            let key = (
-                &flow.workload,
-                reason,
-                direction,
-                peer.clone(),
-                protocol_number,
-                port,
-            );
+            let ExposedFlow { direction, protocol_number, port, reason, .. } = *flow;
+            let key = (&flow.workload, reason, direction, peer.clone(), protocol_number, port);
             let row = rows.entry(key).or_insert_with(|| UnencryptedFlowRow {
                 workload: flow.workload.clone(),
                 peer: peer.name,
@@ -216,23 +161,12 @@ impl PeerIndex {
 
 /// Returns the Unix times between which a pod may have sent packets.
 fn lifetime(pod: &Pod) -> RangeInclusive<i64> {
-    let start = pod
-        .metadata
-        .creation_timestamp
-        .as_ref()
-        .map(|it| it.0.as_second());
-    let containers = pod
-        .status
-        .iter()
-        .flat_map(|it| &it.container_statuses)
-        .flatten();
+    let start = pod.metadata.creation_timestamp.as_ref().map(|it| it.0.as_second());
+    let containers = pod.status.iter().flat_map(|it| &it.container_statuses).flatten();
     let exits =
         containers.filter_map(|it| it.state.as_ref()?.terminated.as_ref()?.finished_at.as_ref());
     let end = match is_finished(pod) {
-        true => exits
-            .map(|it| it.0.as_second() + TIME_TOLERANCE_SECONDS)
-            .max()
-            .unwrap_or(i64::MIN),
+        true => exits.map(|it| it.0.as_second() + TIME_TOLERANCE_SECONDS).max().unwrap_or(i64::MIN),
         false => i64::MAX,
     };
     start.map_or(i64::MIN, |it| it - TIME_TOLERANCE_SECONDS)..=end
@@ -248,10 +182,7 @@ impl UnencryptedFlowRow {
     /// traffic from non-members.
     pub fn is_inbound_from_non_member(&self) -> bool {
         self.direction == FlowDirection::Inbound
-            && matches!(
-                self.reason,
-                ExposureReason::Outsider | ExposureReason::Refused
-            )
+            && matches!(self.reason, ExposureReason::Outsider | ExposureReason::Refused)
     }
 
     /// Returns "TCP" or "UDP". Returns `None` for other protocols, because the custom resources
@@ -303,9 +234,7 @@ pub fn build_bypass_entries(rows: &[UnencryptedFlowRow]) -> BTreeMap<&'static st
                 words.join("-").to_lowercase(),
                 fingerprint::hash_hex(&entry)
             );
-            let (_, _, ports) = entries
-                .entry(name)
-                .or_insert((list, entry, BTreeSet::new()));
+            let (_, _, ports) = entries.entry(name).or_insert((list, entry, BTreeSet::new()));
             ports.extend(row.protocol().map(|_| row.port));
         }
     }
@@ -353,10 +282,7 @@ mod tests {
         });
         let rows =
             PeerIndex::new(&["10.1.0.1", "10.1.0.2"].map(pod), &[], &[]).aggregate_flows(&flows);
-        let peers: Vec<_> = rows
-            .iter()
-            .map(|it| (it.peer.as_str(), it.addresses.len()))
-            .collect();
+        let peers: Vec<_> = rows.iter().map(|it| (it.peer.as_str(), it.addresses.len())).collect();
         assert_eq!(
             peers,
             [
@@ -371,10 +297,7 @@ mod tests {
         let ([pods], [other]) = (&lists["bypassPods"][..], &lists["bypass"][..]) else {
             panic!("{lists:?}")
         };
-        assert_eq!(
-            pods["podSelector"],
-            json!({ "matchLabels": { "app": "nginx" } })
-        );
+        assert_eq!(pods["podSelector"], json!({ "matchLabels": { "app": "nginx" } }));
         assert_eq!(pods["sourcePorts"], json!(["80", "443"]));
         assert_eq!(
             *other,

@@ -25,9 +25,7 @@ pub fn external_ips(service: &Service) -> Vec<String> {
     let ingress = status.and_then(|it| it.load_balancer.as_ref()?.ingress.as_ref());
     let load_balancer_ips = ingress.into_iter().flatten().filter_map(|it| it.ip.clone());
     let external = service.spec.as_ref().and_then(|it| it.external_ips.clone());
-    load_balancer_ips
-        .chain(external.unwrap_or_default())
-        .collect()
+    load_balancer_ips.chain(external.unwrap_or_default()).collect()
 }
 
 /// Returns the key servers' socket addresses for registration. Uses the Service's external IPs, or
@@ -102,10 +100,8 @@ pub fn build_config(
 /// Returns the flows that a gateway must forward unencrypted so that members behind it can reach
 /// the key servers. This works even before the gateway itself has registered.
 fn registration_bypass_flows(member: &GroupMember, key_servers: &[SocketAddr]) -> Vec<Flow> {
-    let environment = MemberEnvironment {
-        key_servers: key_servers.to_vec(),
-        ..MemberEnvironment::default()
-    };
+    let environment =
+        MemberEnvironment { key_servers: key_servers.to_vec(), ..MemberEnvironment::default() };
     expand_all_presets(member, &environment)
 }
 
@@ -152,10 +148,7 @@ mod tests {
         };
         let with_ip =
             json!({"loadBalancer": {"ingress": [{"ip": "192.0.2.7"}, {"hostname": "lb.example"}]}});
-        assert_eq!(
-            addresses(&service(&with_ip, &Value::Null)),
-            ["192.0.2.7:8848"]
-        );
+        assert_eq!(addresses(&service(&with_ip, &Value::Null)), ["192.0.2.7:8848"]);
         assert_eq!(
             addresses(&service(&Value::Null, &json!(["2001:db8::1"]))),
             ["[2001:db8::1]:8848"]
@@ -183,10 +176,7 @@ mod tests {
         let rekey = |sources: &str| json!({"transport": "Multicast", "multicast": {"address": "239.192.0.1", "sources": sources}});
         assert_eq!(reported(&json!({})), [false, false]);
         assert_eq!(reported(&json!({"rekey": rekey("Any")})), [false, false]);
-        assert_eq!(
-            reported(&json!({"rekey": rekey("KeyServers")})),
-            [false, true]
-        );
+        assert_eq!(reported(&json!({"rekey": rekey("KeyServers")})), [false, true]);
         let replication = json!({"multicastDelivery": "HeadEndReplication"});
         assert_eq!(reported(&replication), [true, false]);
     }
@@ -238,25 +228,15 @@ mod tests {
             let file =
                 config_for(&json!({"groupRef": {"name": "edge"}, "failClosed": fail_closed}));
             let bypass = file["groups"][0]["bypass"].clone();
-            (
-                bypass,
-                file["localBypass"].clone(),
-                file["allowClear"].clone(),
-            )
+            (bypass, file["localBypass"].clone(), file["allowClear"].clone())
         };
         let (none, include, exclude) = (json!([]), json!("Include"), json!("Exclude"));
-        assert_eq!(
-            lists(&json!({})),
-            (transit_flows.clone(), include.clone(), none.clone())
-        );
+        assert_eq!(lists(&json!({})), (transit_flows.clone(), include.clone(), none.clone()));
         assert_eq!(
             lists(&json!({"localBypass": "Exclude"})),
             (transit_flows.clone(), exclude, transit_flows)
         );
-        assert_eq!(
-            lists(&json!({"presets": []})),
-            (none.clone(), include, none)
-        );
+        assert_eq!(lists(&json!({"presets": []})), (none.clone(), include, none));
     }
 
     #[test]
@@ -274,10 +254,7 @@ mod tests {
             file["groups"][0]["keyServerIdentities"][0]["value"],
             "edge-ks.wan.keyserver.getvpn"
         );
-        assert_eq!(
-            file["groups"][0]["proposals"],
-            json!(["AES256GCM-SHA384-ECP384"])
-        );
+        assert_eq!(file["groups"][0]["proposals"], json!(["AES256GCM-SHA384-ECP384"]));
         assert_eq!(file["identity"]["value"], "edge.wan.member.getvpn");
     }
 }

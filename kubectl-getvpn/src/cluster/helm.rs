@@ -82,14 +82,9 @@ impl Helm {
         if !output.status.success() && message.contains("release: not found") {
             return Ok(None);
         }
-        serde_json::from_slice(&output.stdout)
-            .map(Some)
-            .map_err(|_| {
-                ClusterError::Usage(format!(
-                    "`helm get {part} {release}` failed: {}",
-                    message.trim()
-                ))
-            })
+        serde_json::from_slice(&output.stdout).map(Some).map_err(|_| {
+            ClusterError::Usage(format!("`helm get {part} {release}` failed: {}", message.trim()))
+        })
     }
 
     /// Runs `helm upgrade --install` with exactly `values` and `arguments`, and shows its output.
@@ -114,9 +109,7 @@ impl Helm {
         // A pull from a registry prints lines of its own first.
         let text = String::from_utf8_lossy(&output.stdout);
         let release = serde_json::from_str::<Value>(text.lines().last().unwrap_or_default()).ok();
-        let manifest = release
-            .as_ref()
-            .and_then(|release| release["manifest"].as_str());
+        let manifest = release.as_ref().and_then(|release| release["manifest"].as_str());
         match manifest.map(serde_saphyr::from_multiple) {
             Some(Ok(objects)) => Ok(Some(objects)),
             _ => Err(ClusterError::Usage(
@@ -147,13 +140,7 @@ impl Helm {
     /// Returns whether it succeeded.
     pub fn uninstall(&self, release: &str) -> Result<bool, ClusterError> {
         let mut command = self.command();
-        command.args([
-            "uninstall",
-            "--no-hooks",
-            "--ignore-not-found",
-            "--",
-            release,
-        ]);
+        command.args(["uninstall", "--no-hooks", "--ignore-not-found", "--", release]);
         // Helm would list the CRDs as kept.
         let status = command.stdout(Stdio::null()).status();
         Ok(status.map_err(describe_start_failure)?.success())

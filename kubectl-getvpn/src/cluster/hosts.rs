@@ -27,10 +27,7 @@ pub async fn list_hosts(connection: &Connection) -> Result<Vec<GroupMember>, Clu
         .await
     {
         Err(error) if error.is_forbidden() => Ok(Vec::new()),
-        listed => Ok(listed?
-            .into_iter()
-            .filter(|it| it.spec.host.is_some())
-            .collect()),
+        listed => Ok(listed?.into_iter().filter(|it| it.spec.host.is_some()).collect()),
     }
 }
 
@@ -39,10 +36,7 @@ pub async fn find_host(
     connection: &Connection,
     name: &str,
 ) -> Result<Option<GroupMember>, ClusterError> {
-    let named = list_hosts(connection)
-        .await?
-        .into_iter()
-        .filter(|it| it.name_any() == name);
+    let named = list_hosts(connection).await?.into_iter().filter(|it| it.name_any() == name);
     let (mut here, mut elsewhere): (Vec<_>, Vec<_>) =
         named.partition(|it| it.metadata.namespace.as_ref() == Some(&connection.namespace));
     if here.is_empty() && elsewhere.len() > 1 {
@@ -55,28 +49,18 @@ pub async fn find_host(
 
 /// Returns whether members take `address` for the host's, or for one behind it.
 pub fn has_address(member: &GroupMember, address: IpAddr) -> bool {
-    host::is_on_roster(member)
-        && host::networks(member)
-            .iter()
-            .any(|it| it.contains(&address))
+    host::is_on_roster(member) && host::networks(member).iter().any(|it| it.contains(&address))
 }
 
 pub async fn list_nodes(connection: &Connection) -> Result<Vec<Node>, ClusterError> {
-    let nodes = Api::all(connection.client.clone())
-        .list(&ListParams::default())
-        .await;
-    Ok(nodes
-        .map_err(ClusterError::wrap_api_error("list nodes"))?
-        .items)
+    let nodes = Api::all(connection.client.clone()).list(&ListParams::default()).await;
+    Ok(nodes.map_err(ClusterError::wrap_api_error("list nodes"))?.items)
 }
 
 /// Returns the nodes' pod CIDRs, widened to the usual size of a cluster to cover future nodes.
 pub async fn guess_pod_networks(connection: &Connection) -> Result<Vec<IpNet>, ClusterError> {
-    let cidrs = list_nodes(connection)
-        .await?
-        .into_iter()
-        .flat_map(|it| it.spec?.pod_cidrs)
-        .flatten();
+    let cidrs =
+        list_nodes(connection).await?.into_iter().flat_map(|it| it.spec?.pod_cidrs).flatten();
     let widened = cidrs.filter_map(|text| {
         let cidr: IpNet = text.parse().ok()?;
         let usual = if cidr.addr().is_ipv4() { 16 } else { 56 };
@@ -102,11 +86,7 @@ impl ExternalEndpoint {
     /// `operator` is a connection to the operator's namespace.
     pub async fn read(operator: &Connection) -> Result<Self, ClusterError> {
         let failed = || ClusterError::wrap_api_error("find the operator's endpoint for hosts");
-        let service = operator
-            .namespaced_api()
-            .get_opt(SERVICE)
-            .await
-            .map_err(failed())?;
+        let service = operator.namespaced_api().get_opt(SERVICE).await.map_err(failed())?;
         let service = service.ok_or_else(|| {
             ClusterError::Usage("the operator has no endpoint for hosts and other clusters; upgrade the chart with `--reset-then-reuse-values --set external.service.type=LoadBalancer`, or `NodePort`".to_owned())
         })?;
@@ -115,10 +95,7 @@ impl ExternalEndpoint {
             .get(ENROLMENT_CONFIG_MAP)
             .await
             .map_err(failed())?;
-        Ok(Self {
-            service,
-            files: files.data.unwrap_or_default(),
-        })
+        Ok(Self { service, files: files.data.unwrap_or_default() })
     }
 
     pub async fn addresses(
@@ -127,11 +104,8 @@ impl ExternalEndpoint {
     ) -> Result<Vec<SocketAddr>, ClusterError> {
         let spec = self.service.spec.clone().unwrap_or_default();
         let port = spec.ports.into_iter().flatten().next().unwrap_or_default();
-        let external = Vec::from_iter(
-            external_ips(&self.service)
-                .iter()
-                .filter_map(|it| it.parse().ok()),
-        );
+        let external =
+            Vec::from_iter(external_ips(&self.service).iter().filter_map(|it| it.parse().ok()));
         let (addresses, port) = match (spec.type_.as_deref(), port.node_port) {
             (Some("NodePort"), Some(node_port)) if external.is_empty() => {
                 let all = list_nodes(connection)
@@ -150,10 +124,9 @@ impl ExternalEndpoint {
             _ => (external, port.port),
         };
         match u16::try_from(port) {
-            Ok(port) if !addresses.is_empty() => Ok(addresses
-                .into_iter()
-                .map(|it| SocketAddr::new(it, port))
-                .collect()),
+            Ok(port) if !addresses.is_empty() => {
+                Ok(addresses.into_iter().map(|it| SocketAddr::new(it, port)).collect())
+            }
             _ => Err(ClusterError::Usage(format!(
                 "Service {SERVICE} has no external IP address; wait for one, or name the load balancer's addresses with --operator"
             ))),

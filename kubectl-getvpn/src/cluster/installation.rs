@@ -72,9 +72,7 @@ impl Installation {
         let listed =
             list_valid::<Deployment>(self.namespaced.namespaced_api(), &by_name(OPERATOR_NAME))
                 .await;
-        let deployment = listed
-            .map_err(ClusterError::wrap_api_error("find the operator"))?
-            .pop();
+        let deployment = listed.map_err(ClusterError::wrap_api_error("find the operator"))?.pop();
         Ok(deployment.map(|deployment| {
             let pods = deployment.spec.and_then(|it| it.template.spec);
             let containers = pods.into_iter().flat_map(|it| it.containers);
@@ -87,9 +85,7 @@ async fn list_webhook_namespaces(connection: &Connection) -> kube::Result<Vec<St
     let (api, [name, _]) = (Api::all(connection.client.clone()), WEBHOOK_CONFIGURATIONS);
     let found: Vec<MutatingWebhookConfiguration> = list_valid(api, &by_name(name)).await?;
     let webhooks = found.into_iter().flat_map(|it| it.webhooks).flatten();
-    Ok(sorted_unique(webhooks.filter_map(|it| {
-        Some(it.client_config.service?.namespace)
-    })))
+    Ok(sorted_unique(webhooks.filter_map(|it| Some(it.client_config.service?.namespace))))
 }
 
 async fn list_subject_namespaces(connection: &Connection) -> kube::Result<Vec<String>> {
@@ -101,9 +97,7 @@ async fn list_subject_namespaces(connection: &Connection) -> kube::Result<Vec<St
 
 impl OperatorFlags {
     fn get(&self, name: &str) -> Option<&str> {
-        self.0
-            .iter()
-            .find_map(|it| it.strip_prefix(name)?.strip_prefix('='))
+        self.0.iter().find_map(|it| it.strip_prefix(name)?.strip_prefix('='))
     }
 
     pub fn has_node_agents(&self) -> bool {
@@ -116,10 +110,7 @@ impl OperatorFlags {
 
     pub fn group_namespaces(&self) -> Vec<String> {
         let listed = self.get("--group-namespace").into_iter();
-        listed
-            .flat_map(|names| names.split(','))
-            .map(str::to_owned)
-            .collect()
+        listed.flat_map(|names| names.split(',')).map(str::to_owned).collect()
     }
 
     pub fn image_pull_secret(&self) -> Option<&str> {
@@ -127,9 +118,8 @@ impl OperatorFlags {
     }
 
     pub fn enrolment_port(&self) -> u16 {
-        let port = self
-            .get("--enrolment-listen")
-            .and_then(|it| it.rsplit(':').next()?.parse().ok());
+        let port =
+            self.get("--enrolment-listen").and_then(|it| it.rsplit(':').next()?.parse().ok());
         port.unwrap_or(DEFAULT_ENROLMENT_PORT)
     }
 }

@@ -15,11 +15,7 @@ impl Query {
     /// dot in a field name.
     pub(super) fn parse(text: &str) -> Result<Self, String> {
         let (mut query, mut depth) = ("$".to_owned(), 0);
-        let mut characters = text
-            .trim()
-            .trim_start_matches(['$', '@'])
-            .chars()
-            .peekable();
+        let mut characters = text.trim().trim_start_matches(['$', '@']).chars().peekable();
         while let Some(character) = characters.next() {
             depth += i32::from(character == '[') - i32::from(character == ']');
             match character {
@@ -29,11 +25,7 @@ impl Query {
                 first => {
                     query.extend(['[', '\'', first]);
                     while let Some(next) = characters.next_if(|it| !matches!(it, '.' | '[')) {
-                        query.extend(if next == '\\' {
-                            characters.next()
-                        } else {
-                            Some(next)
-                        });
+                        query.extend(if next == '\\' { characters.next() } else { Some(next) });
                     }
                     query.push_str("']");
                 }
@@ -72,9 +64,7 @@ enum TemplatePart {
 impl Template {
     pub(super) fn parse(mut text: &str) -> Result<Self, String> {
         if text.len() > MAX_TEMPLATE_LEN {
-            return Err(format!(
-                "the template is longer than {MAX_TEMPLATE_LEN} bytes"
-            ));
+            return Err(format!("the template is longer than {MAX_TEMPLATE_LEN} bytes"));
         }
         Self::parse_block(&mut text, false)
     }
@@ -111,11 +101,9 @@ impl Template {
         let render = |part: &TemplatePart| match part {
             TemplatePart::Text(text) => text.clone(),
             TemplatePart::Value(query) => query.format(value, " "),
-            TemplatePart::Range(query, body) => query
-                .find(value)
-                .into_iter()
-                .map(|item| body.render(item))
-                .collect(),
+            TemplatePart::Range(query, body) => {
+                query.find(value).into_iter().map(|item| body.render(item)).collect()
+            }
         };
         self.0.iter().map(render).collect()
     }
@@ -133,15 +121,9 @@ mod tests {
             ("ids: {..id}{.missing}!", "ids: 1 2!"),
             (r#"{.items[?(@.name=="b")].id}"#, "2"),
             (r"{.items[0].labels.x\.io/team-1}", "t"),
-            (
-                r#"{range .items[*]}{.name}={.id}{"\n"}{end}."#,
-                "a=1\nb=2\n.",
-            ),
+            (r#"{range .items[*]}{.name}={.id}{"\n"}{end}."#, "a=1\nb=2\n."),
         ] {
-            assert_eq!(
-                Template::parse(template).expect(template).render(&list),
-                expected
-            );
+            assert_eq!(Template::parse(template).expect(template).render(&list), expected);
         }
         for invalid in ["{.name", "{.items[}", "{end}"] {
             assert!(Template::parse(invalid).is_err(), "{invalid}");

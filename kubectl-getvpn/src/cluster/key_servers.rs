@@ -54,10 +54,7 @@ impl KeyServerClients {
         let listed = list_pods(&pods, &host).await?;
         let status = group.status.as_ref();
         let primary = status.and_then(|it| it.key_servers.as_ref()?.primary.as_ref());
-        let failed = |message| ClusterError::KeyServers {
-            group: host.clone(),
-            message,
-        };
+        let failed = |message| ClusterError::KeyServers { group: host.clone(), message };
         let mut peers = Vec::new();
         for pod in listed.iter().filter(|pod| member::is_pod_running(pod)) {
             let name = pod.name_any();
@@ -71,11 +68,7 @@ impl KeyServerClients {
             let client = Client::new(vec![forward.address.to_string()], tls.clone())
                 .with_server_name(server_name)
                 .with_connect_timeout(CONNECT_TIMEOUT);
-            peers.push(KeyServerClient {
-                name,
-                client,
-                _forward: Some(forward),
-            });
+            peers.push(KeyServerClient { name, client, _forward: Some(forward) });
         }
         peers.sort_by_key(|peer| (Some(&peer.name) != primary, peer.name.clone()));
         if peers.is_empty() {
@@ -84,31 +77,18 @@ impl KeyServerClients {
                 connection.namespace
             )));
         }
-        Ok(Self {
-            group: group_name,
-            peers,
-        })
+        Ok(Self { group: group_name, peers })
     }
 
     /// Creates the set from `(key server name, client)` pairs that need no port forward. Error
     /// messages call them "the key servers of `owner`".
     pub fn from_clients(owner: String, clients: impl Iterator<Item = (String, Client)>) -> Self {
-        let peers = clients.map(|(name, client)| KeyServerClient {
-            name,
-            client,
-            _forward: None,
-        });
-        Self {
-            group: owner,
-            peers: peers.collect(),
-        }
+        let peers = clients.map(|(name, client)| KeyServerClient { name, client, _forward: None });
+        Self { group: owner, peers: peers.collect() }
     }
 
     pub fn error(&self, message: &str) -> ClusterError {
-        ClusterError::KeyServers {
-            group: self.group.clone(),
-            message: message.to_owned(),
-        }
+        ClusterError::KeyServers { group: self.group.clone(), message: message.to_owned() }
     }
 
     /// Sends a request to the named key server.
@@ -172,9 +152,7 @@ pub async fn list_pods(pods: &Api<Pod>, owner: &str) -> Result<Vec<Pod>, Cluster
     let listed = pods
         .list(&ListParams::default().labels_from(&selector))
         .await
-        .map_err(ClusterError::wrap_api_error(format!(
-            "list the key servers of {owner}"
-        )))?;
+        .map_err(ClusterError::wrap_api_error(format!("list the key servers of {owner}")))?;
     Ok(listed.items)
 }
 
@@ -198,10 +176,8 @@ async fn load_tls_config(
     group: &str,
 ) -> Result<Arc<ClientConfig>, ClusterError> {
     let secrets = connection.namespaced_api::<Secret>();
-    let (admin, reader) = (
-        names::admin_secret_name(group),
-        names::read_only_client_secret_name(group),
-    );
+    let (admin, reader) =
+        (names::admin_secret_name(group), names::read_only_client_secret_name(group));
     let mut secret_name = format!("{}/{admin}", connection.namespace);
     let mut operation = format!("read the administrator's certificate in Secret {secret_name}");
     let mut found = secrets.get(&admin).await;
@@ -251,11 +227,7 @@ mod tests {
     fn retries_only_server_specific_rejections() {
         let rejected = |code: ErrorCode| ClientError::Refused {
             status: code.http_status(),
-            body: ErrorBody {
-                code,
-                message: String::new(),
-                primary: None,
-            },
+            body: ErrorBody { code, message: String::new(), primary: None },
         };
         for code in [ErrorCode::NotPrimary, ErrorCode::NoQuorum] {
             assert!(should_try_next_server(&rejected(code)), "{code:?}");
@@ -271,9 +243,7 @@ mod tests {
     fn api_server(secrets: Vec<Secret>) -> Connection {
         let response = move |uri: Uri| {
             let name = uri.path().rsplit('/').next();
-            let found = secrets
-                .iter()
-                .find(|it| it.metadata.name.as_deref() == name);
+            let found = secrets.iter().find(|it| it.metadata.name.as_deref() == name);
             let response = match found {
                 Some(secret) => (StatusCode::OK, Json(json!(secret))),
                 None => {
@@ -302,18 +272,11 @@ mod tests {
         let issued = rcgen::generate_simple_self_signed(["a".to_owned()]).expect("certificate");
         let (certificate, key) = (issued.cert.pem(), issued.signing_key.serialize_pem());
         let secret = |name: &str| {
-            let entries = [
-                ("ca.crt", &certificate),
-                ("tls.crt", &certificate),
-                ("tls.key", &key),
-            ];
+            let entries = [("ca.crt", &certificate), ("tls.crt", &certificate), ("tls.key", &key)];
             let data =
                 entries.map(|(entry, pem)| (entry.to_owned(), ByteString(pem.clone().into())));
             Secret {
-                metadata: ObjectMeta {
-                    name: Some(name.to_owned()),
-                    ..ObjectMeta::default()
-                },
+                metadata: ObjectMeta { name: Some(name.to_owned()), ..ObjectMeta::default() },
                 data: Some(data.into()),
                 ..Secret::default()
             }
@@ -321,13 +284,9 @@ mod tests {
         let connection = api_server(vec![secret("wan-reader")]);
         assert!(load_tls_config(&connection, "wan").await.is_ok());
         let connection = api_server(vec![secret("other-reader")]);
-        let error = load_tls_config(&connection, "wan")
-            .await
-            .expect_err("neither Secret is readable");
+        let error =
+            load_tls_config(&connection, "wan").await.expect_err("neither Secret is readable");
         let message = error.to_string();
-        assert!(
-            message.contains("shop/wan-admin") && message.contains("wan-reader"),
-            "{message}"
-        );
+        assert!(message.contains("shop/wan-admin") && message.contains("wan-reader"), "{message}");
     }
 }

@@ -11,11 +11,7 @@ use super::error::ClusterError;
 
 /// Returns whether all that `association` encrypts is between members.
 pub fn can_use_pair_keys(association: &SecurityAssociation) -> bool {
-    association
-        .spec
-        .rules
-        .iter()
-        .all(|it| it.action != Action::Permit || it.between.is_some())
+    association.spec.rules.iter().all(|it| it.action != Action::Permit || it.between.is_some())
 }
 
 pub async fn list_changeable(
@@ -39,13 +35,11 @@ pub async fn set(connection: &Connection, group: &str, keying: Keying) -> Result
     let patch = Patch::Merge(json!({ "spec": { "transform": { "keying": keying } } }));
     for association in all.into_iter().filter(differs) {
         let api = connection.namespaced_api::<SecurityAssociation>();
-        let patched = api
-            .patch(&association.name_any(), &connection.patch_params(), &patch)
-            .await;
+        let patched = api.patch(&association.name_any(), &connection.patch_params(), &patch).await;
         // An older CRD silently drops the field.
-        if differs(&patched.map_err(ClusterError::wrap_api_error(
-            "change the SecurityAssociation",
-        ))?) {
+        if differs(
+            &patched.map_err(ClusterError::wrap_api_error("change the SecurityAssociation"))?,
+        ) {
             return Err(ClusterError::Usage(
                 "--keying needs a newer operator; upgrade getvpn".to_owned(),
             ));

@@ -153,20 +153,18 @@ pub async fn retry_by_port_forward(
 ) -> Result<String, ClusterError> {
     let (connection, name) = &split_namespaced_name(connection, name);
     if !result.as_ref().is_err_and(ClusterError::is_forbidden)
-        || get_pod_if_using_node_agent(connection, name)
-            .await?
-            .is_none()
+        || get_pod_if_using_node_agent(connection, name).await?.is_none()
     {
         return result;
     }
     let pods = connection.namespaced_api::<Pod>();
-    let mut forwarder = pods.portforward(name, &[pod::METRICS_PORT]).await.map_err(
-        ClusterError::wrap_api_error(format!("forward a port to pod {name}")),
-    )?;
+    let mut forwarder = pods
+        .portforward(name, &[pod::METRICS_PORT])
+        .await
+        .map_err(ClusterError::wrap_api_error(format!("forward a port to pod {name}")))?;
     let exchange = async {
-        let stream = forwarder
-            .take_stream(pod::METRICS_PORT)
-            .ok_or(std::io::ErrorKind::NotConnected)?;
+        let stream =
+            forwarder.take_stream(pod::METRICS_PORT).ok_or(std::io::ErrorKind::NotConnected)?;
         let (method, body) = body.map_or(("GET", String::new()), |body| ("POST", body.to_string()));
         tokio::time::timeout(
             REQUEST_TIMEOUT,
@@ -215,44 +213,33 @@ async fn exec_in_container(
 ) -> Result<String, ClusterError> {
     let parameters = AttachParams::default().container(container);
     let pods = connection.namespaced_api::<Pod>();
-    let mut process = pods
-        .exec(name, command.iter().copied(), &parameters)
-        .await
-        .map_err(ClusterError::wrap_api_error(format!(
+    let mut process = pods.exec(name, command.iter().copied(), &parameters).await.map_err(
+        ClusterError::wrap_api_error(format!(
             "run {} in container {container} of pod {}/{name}",
             command.first().copied().unwrap_or_default(),
             connection.namespace
-        )))?;
+        )),
+    )?;
     let (stdout, stderr) = (process.stdout(), process.stderr());
     let status = process.take_status();
     let (output, error_output) = tokio::join!(read_all(stdout), read_all(stderr));
     let unreadable =
         |error: std::io::Error| build_member_error(connection, name, error.to_string());
-    let (output, error_output) = (
-        output.map_err(unreadable)?,
-        error_output.map_err(unreadable)?,
-    );
+    let (output, error_output) = (output.map_err(unreadable)?, error_output.map_err(unreadable)?);
     let status = match status {
         Some(status) => status.await,
         None => None,
     };
     match status.and_then(|status| status.status) {
         Some(outcome) if outcome == "Success" => Ok(output),
-        _ => Err(build_member_error(
-            connection,
-            name,
-            error_output.trim().to_owned(),
-        )),
+        _ => Err(build_member_error(connection, name, error_output.trim().to_owned())),
     }
 }
 
 async fn read_all(stream: Option<impl tokio::io::AsyncRead + Unpin>) -> std::io::Result<String> {
     let mut text = String::new();
     if let Some(stream) = stream {
-        stream
-            .take(MAX_OUTPUT_BYTES)
-            .read_to_string(&mut text)
-            .await?;
+        stream.take(MAX_OUTPUT_BYTES).read_to_string(&mut text).await?;
     }
     Ok(text)
 }
@@ -263,10 +250,7 @@ fn build_member_error(connection: &Connection, name: &str, message: String) -> C
     } else {
         message
     };
-    ClusterError::Member {
-        pod: format!("{}/{name}", connection.namespace),
-        message,
-    }
+    ClusterError::Member { pod: format!("{}/{name}", connection.namespace), message }
 }
 
 #[cfg(test)]
@@ -287,16 +271,10 @@ mod tests {
             }))
             .expect("a pod")
         };
-        assert!(has_running_member(&pod_with(
-            "getvpn",
-            json!({ "running": {} })
-        )));
+        assert!(has_running_member(&pod_with("getvpn", json!({ "running": {} }))));
         let waiting = json!({ "waiting": { "reason": "CrashLoopBackOff" } });
         assert!(!has_running_member(&pod_with("getvpn", waiting)));
-        assert!(!has_running_member(&pod_with(
-            "setup",
-            json!({ "running": {} })
-        )));
+        assert!(!has_running_member(&pod_with("setup", json!({ "running": {} }))));
         assert!(!has_running_member(&Pod::default()));
     }
 }

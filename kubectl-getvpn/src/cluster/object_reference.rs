@@ -101,20 +101,13 @@ pub async fn build_not_found_error<K: NamespacedResource>(
     let found = match cluster_wide.list_metadata(parameters).await {
         Ok(found) => found.items,
         Err(_) => {
-            let local = connection
-                .namespaced_api::<K>()
-                .list_metadata(parameters)
-                .await;
+            let local = connection.namespaced_api::<K>().list_metadata(parameters).await;
             local.map(|found| found.items).unwrap_or_default()
         }
     };
-    let names: Vec<(String, String)> = found
-        .iter()
-        .map(|it| (it.namespace().unwrap_or_default(), it.name_any()))
-        .collect();
-    let local = names
-        .iter()
-        .filter(|(namespace, _)| namespace == current_namespace);
+    let names: Vec<(String, String)> =
+        found.iter().map(|it| (it.namespace().unwrap_or_default(), it.name_any())).collect();
+    let local = names.iter().filter(|(namespace, _)| namespace == current_namespace);
     let hint = match names.iter().find(|(_, other)| other == name) {
         Some((namespace, _)) => {
             format!("there is one in namespace `{namespace}`: add `-n {namespace}`")
@@ -143,10 +136,8 @@ pub async fn get_object<K: NamespacedResource>(
     match found.map_err(ClusterError::wrap_api_error(format!("read {noun} {name}")))? {
         Some(object) => Ok(object),
         None => {
-            Err(
-                build_not_found_error::<K>(connection, name, &ListParams::default(), fallback_hint)
-                    .await,
-            )
+            Err(build_not_found_error::<K>(connection, name, &ListParams::default(), fallback_hint)
+                .await)
         }
     }
 }
@@ -163,16 +154,9 @@ pub async fn resolve_host(
                     "there is no host `{name}`; `kubectl get groupmembers -A` lists all GroupMembers"
                 ))
             };
-            hosts::find_host(connection, name)
-                .await?
-                .ok_or_else(missing)
-                .map(Some)
+            hosts::find_host(connection, name).await?.ok_or_else(missing).map(Some)
         }
-        None if matches!(
-            connection.namespaced_api::<Pod>().get_opt(text).await,
-            Ok(None)
-        ) =>
-        {
+        None if matches!(connection.namespaced_api::<Pod>().get_opt(text).await, Ok(None)) => {
             Ok(hosts::find_host(connection, text).await.unwrap_or_default())
         }
         _ => Ok(None),
@@ -202,9 +186,7 @@ pub async fn resolve_pod(connection: &Connection, text: &str) -> Result<String, 
         // Assume that the pod exists if RBAC forbids reading it. The user might still have `exec`
         // permission.
         Err(error) if is_forbidden(&error) => Ok(name.to_owned()),
-        Err(error) => Err(ClusterError::wrap_api_error(format!("read pod {name}"))(
-            error,
-        )),
+        Err(error) => Err(ClusterError::wrap_api_error(format!("read pod {name}"))(error)),
     }
 }
 
@@ -236,35 +218,24 @@ async fn resolve_workload_pod(
     let raw_selector = object.data["spec"]["selector"].clone();
     let selector = if resource.kind == Service::kind(&()) {
         let labels = serde_json::from_value(raw_selector).unwrap_or_default();
-        Ok(LabelSelector {
-            match_labels: Some(labels),
-            ..LabelSelector::default()
-        })
+        Ok(LabelSelector { match_labels: Some(labels), ..LabelSelector::default() })
     } else {
         serde_json::from_value(raw_selector)
     };
     let selector = selector.ok().and_then(|it| Selector::try_from(it).ok());
     // Discard an empty selector, because it would match every pod.
     let selector = selector.filter(|selector| !selector.to_string().is_empty());
-    let no_pod_error = || {
-        ClusterError::Usage(format!(
-            "{kind}/{name} in namespace `{namespace}` has no pods"
-        ))
-    };
+    let no_pod_error =
+        || ClusterError::Usage(format!("{kind}/{name} in namespace `{namespace}` has no pods"));
     let parameters = ListParams::default().labels_from(&selector.ok_or_else(no_pod_error)?);
     let pods = connection.namespaced_api::<Pod>().list(&parameters).await;
     let mut pods = pods
-        .map_err(ClusterError::wrap_api_error(format!(
-            "list the pods of {kind}/{name}"
-        )))?
+        .map_err(ClusterError::wrap_api_error(format!("list the pods of {kind}/{name}")))?
         .items;
     pods.sort_by_key(|pod| (!member::has_running_member(pod), pod.name_any()));
     let chosen = pods.first().ok_or_else(no_pod_error)?.name_any();
     if pods.len() > 1 {
-        runtime::print_error!(
-            "note: {} pods of {kind}/{name}, using pod/{chosen}",
-            pods.len()
-        );
+        runtime::print_error!("note: {} pods of {kind}/{name}, using pod/{chosen}", pods.len());
     }
     Ok(chosen)
 }
@@ -301,10 +272,8 @@ mod tests {
     #[test]
     fn suggests_member_only_for_unknown_name() {
         let message_for = |name: &str| {
-            let rejection = ClusterError::KeyServers {
-                group: "wan".to_owned(),
-                message: "no".to_owned(),
-            };
+            let rejection =
+                ClusterError::KeyServers { group: "wan".to_owned(), message: "no".to_owned() };
             let known = ["FQDN:edge-1.example.com", "FQDN:web-0.example.com"];
             add_typo_suggestion(rejection, name, known.into_iter()).to_string()
         };
@@ -315,9 +284,6 @@ mod tests {
             message_for("FQDN:web-0.example.com"),
             "request to the key servers of wan failed: no"
         );
-        assert_eq!(
-            message_for("xyz"),
-            "request to the key servers of wan failed: no"
-        );
+        assert_eq!(message_for("xyz"), "request to the key servers of wan failed: no");
     }
 }

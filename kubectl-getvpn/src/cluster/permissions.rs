@@ -40,10 +40,7 @@ impl Scope {
 
     /// A Namespace counts as an object in itself.
     pub fn object(namespace: &str, name: &str) -> Self {
-        Self {
-            namespace: namespace.to_owned(),
-            name: name.to_owned(),
-        }
+        Self { namespace: namespace.to_owned(), name: name.to_owned() }
     }
 }
 
@@ -58,11 +55,8 @@ impl Permissions {
 
     pub fn add_resource(&mut self, resource: &ApiResource, verbs: &[&'static str], scope: &Scope) {
         for verb in verbs {
-            let action = Action {
-                group: resource.group.clone(),
-                resource: resource.plural.clone(),
-                verb,
-            };
+            let action =
+                Action { group: resource.group.clone(), resource: resource.plural.clone(), verb };
             self.0.entry(action).or_default().insert(scope.clone());
         }
     }
@@ -79,10 +73,7 @@ impl Permissions {
                 let is_allowed = is_allowed(connection, action, scope).await?;
                 Ok::<_, ClusterError>((!is_allowed).then(|| describe(action, scope)))
             });
-            let refused: Vec<_> = reviews
-                .buffered(MAX_CONCURRENT_REVIEWS)
-                .try_collect()
-                .await?;
+            let refused: Vec<_> = reviews.buffered(MAX_CONCURRENT_REVIEWS).try_collect().await?;
             missing.extend(refused.into_iter().flatten());
         }
         if missing.is_empty() {

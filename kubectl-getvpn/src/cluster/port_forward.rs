@@ -26,9 +26,7 @@ pub async fn forward_port(
     port: u16,
 ) -> Result<PortForward, ClusterError> {
     let listen_error = ClusterError::wrap_io_error("listen on", "127.0.0.1:0");
-    let listener = TcpListener::bind(("127.0.0.1", 0))
-        .await
-        .map_err(&listen_error)?;
+    let listener = TcpListener::bind(("127.0.0.1", 0)).await.map_err(&listen_error)?;
     let address = listener.local_addr().map_err(&listen_error)?;
     let pod = pod.to_owned();
     let mut tasks = JoinSet::new();
@@ -50,8 +48,5 @@ pub async fn forward_port(
             while connections.try_join_next().is_some() {}
         }
     });
-    Ok(PortForward {
-        address,
-        _tasks: tasks,
-    })
+    Ok(PortForward { address, _tasks: tasks })
 }

@@ -50,13 +50,11 @@ pub fn check(state: &ClusterState) -> Report {
     if !state.forbidden.is_empty() {
         let resources = sorted_unique(state.forbidden.clone()).join(", ");
         let message = format!("checks were skipped, because you may not list {resources}");
-        report
-            .finding_recorder("Cluster", "permissions")
-            .add_warning(
-                "Forbidden",
-                &message,
-                "run this command as a cluster administrator",
-            );
+        report.finding_recorder("Cluster", "permissions").add_warning(
+            "Forbidden",
+            &message,
+            "run this command as a cluster administrator",
+        );
     }
     report.update_verdict();
     report
@@ -69,12 +67,8 @@ fn split_problem_and_remedy(message: &str) -> (&str, &str) {
 
 /// Returns whether a version such as `v1.30.2-gke.1` or `containerd://1.5.9` is below `minimum`.
 pub(super) fn is_version_below(version: &str, minimum: [u32; 2]) -> bool {
-    let numbers = version
-        .split(|it: char| !it.is_ascii_digit())
-        .filter_map(|it| it.parse().ok());
-    Vec::from_iter(numbers)
-        .first_chunk()
-        .is_some_and(|found| *found < minimum)
+    let numbers = version.split(|it: char| !it.is_ascii_digit()).filter_map(|it| it.parse().ok());
+    Vec::from_iter(numbers).first_chunk().is_some_and(|found| *found < minimum)
 }
 
 fn check_nodes(state: &ClusterState, report: &mut Report) {
@@ -87,10 +81,7 @@ fn check_nodes(state: &ClusterState, report: &mut Report) {
             "upgrade the cluster",
         );
     }
-    let is_autopilot = state
-        .nodes
-        .iter()
-        .any(|node| node.name_any().starts_with("gk3-"));
+    let is_autopilot = state.nodes.iter().any(|node| node.name_any().starts_with("gk3-"));
     let usable: Vec<_> = state
         .nodes
         .iter()
@@ -101,11 +92,7 @@ fn check_nodes(state: &ClusterState, report: &mut Report) {
         .filter(|info| info.operating_system == "linux" && !is_autopilot)
         .collect();
     if usable.len() < state.nodes.len() {
-        let severity = if usable.is_empty() {
-            Severity::Error
-        } else {
-            Severity::Note
-        };
+        let severity = if usable.is_empty() { Severity::Error } else { Severity::Note };
         let message = format!(
             "{} of {} nodes can run members; Windows, Fargate and GKE Autopilot nodes cannot",
             usable.len(),
@@ -118,11 +105,7 @@ fn check_nodes(state: &ClusterState, report: &mut Report) {
             "run member pods on ordinary Linux nodes",
         );
     }
-    let runtimes = sorted_unique(
-        usable
-            .iter()
-            .map(|info| info.container_runtime_version.clone()),
-    );
+    let runtimes = sorted_unique(usable.iter().map(|info| info.container_runtime_version.clone()));
     for runtime in &runtimes {
         let is_supported = runtime.starts_with("cri-o")
             || (runtime.starts_with("containerd") && !is_version_below(runtime, [1, 6]));
@@ -139,9 +122,7 @@ fn check_nodes(state: &ClusterState, report: &mut Report) {
         }
     }
     report.cluster.runtimes = runtimes;
-    let old_kernels = usable
-        .iter()
-        .filter(|it| is_version_below(&it.kernel_version, [5, 16]));
+    let old_kernels = usable.iter().filter(|it| is_version_below(&it.kernel_version, [5, 16]));
     if let count @ 1.. = old_kernels.count() {
         report.finding_recorder("Cluster", "nodes").add(
             Severity::Note,
@@ -154,10 +135,7 @@ fn check_nodes(state: &ClusterState, report: &mut Report) {
         );
     }
     // No API shows whether a node enforces SELinux, and nodes without it ignore these types.
-    if usable
-        .iter()
-        .any(|info| info.os_image.contains("Bottlerocket"))
-    {
+    if usable.iter().any(|info| info.os_image.contains("Bottlerocket")) {
         report.set_helm_value("nodeAgent.seLinuxOptions.type", "super_t");
     } else {
         report.set_helm_value("nodeAgent.seLinuxOptions.type", "spc_t");
@@ -165,10 +143,7 @@ fn check_nodes(state: &ClusterState, report: &mut Report) {
     }
     // k3d runs k3s in containers, which have the network plugins elsewhere.
     if state.platform() == Some("k3s")
-        && state
-            .nodes
-            .iter()
-            .any(|node| node.name_any().starts_with("k3d-"))
+        && state.nodes.iter().any(|node| node.name_any().starts_with("k3d-"))
     {
         report.set_helm_value("nodeAgent.networkPlugins", "/bin");
     }
@@ -197,10 +172,7 @@ fn check_service_meshes(state: &ClusterState, report: &mut Report) {
         if !own.is_empty() {
             report.cluster.meshes.push(mesh);
         }
-        if own
-            .iter()
-            .any(|it| it.reinvocation_policy.as_deref() == Some("IfNeeded"))
-        {
+        if own.iter().any(|it| it.reinvocation_policy.as_deref() == Some("IfNeeded")) {
             let message = format!(
                 "the webhook of {mesh} may run again after getvpn's; a pod is rejected if that puts a container before the sidecar"
             );

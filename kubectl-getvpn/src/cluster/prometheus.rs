@@ -51,10 +51,9 @@ impl Prometheus {
         let url = url.to_string();
         match Client::try_from(config) {
             Ok(client) => Ok(Self { client, url }),
-            Err(error) => Err(ClusterError::Prometheus {
-                url,
-                message: describe_api_error(&error),
-            }),
+            Err(error) => {
+                Err(ClusterError::Prometheus { url, message: describe_api_error(&error) })
+            }
         }
     }
 
@@ -82,9 +81,9 @@ impl Prometheus {
         let request = request.map_err(|error| fail(error.to_string()))?;
         let text = self.client.request_text(request).await;
         let text = text.map_err(|error| match &error {
-            kube::Error::Api(status) if matches!(status.code, 401 | 403) => fail(format!(
-                "it refuses the request; put a bearer token into {TOKEN_VARIABLE}"
-            )),
+            kube::Error::Api(status) if matches!(status.code, 401 | 403) => {
+                fail(format!("it refuses the request; put a bearer token into {TOKEN_VARIABLE}"))
+            }
             _ => fail(describe_api_error(&error)),
         })?;
         let response: Response = serde_json::from_str(&text).map_err(|_| {
@@ -101,13 +100,7 @@ impl Prometheus {
 
 /// Parses a time in Prometheus's notation, with one unit.
 pub fn parse_history_length(text: &str) -> Result<Duration, String> {
-    let units = [
-        ("m", 1),
-        ("h", 60),
-        ("d", 1440),
-        ("w", 10_080),
-        ("y", 525_600),
-    ];
+    let units = [("m", 1), ("h", 60), ("d", 1440), ("w", 10_080), ("y", 525_600)];
     let minutes = units.into_iter().find_map(|(unit, minutes)| {
         let number: u64 = text.to_lowercase().strip_suffix(unit)?.parse().ok()?;
         number.checked_mul(minutes)
@@ -124,14 +117,8 @@ pub fn parse_prometheus_url(text: &str) -> Result<Uri, String> {
     let url = url.filter(|url| matches!(url.scheme_str(), Some("http" | "https")));
     match url.filter(|url| url.query().is_none()) {
         None => Err("must be a URL such as http://localhost:9090".to_owned()),
-        Some(url)
-            if url
-                .authority()
-                .is_some_and(|host| host.as_str().contains('@')) =>
-        {
-            Err(format!(
-                "must not have a password; put a bearer token into {TOKEN_VARIABLE}"
-            ))
+        Some(url) if url.authority().is_some_and(|host| host.as_str().contains('@')) => {
+            Err(format!("must not have a password; put a bearer token into {TOKEN_VARIABLE}"))
         }
         Some(url) => Ok(url),
     }

@@ -75,12 +75,8 @@ pub async fn get_namespace(connection: &Connection, name: &str) -> Result<Namesp
     if !has_dns_label_chars(name) {
         return Err(missing());
     }
-    let found = Api::<Namespace>::all(connection.client.clone())
-        .get_opt(name)
-        .await;
-    found
-        .map_err(ClusterError::wrap_api_error("read a namespace"))?
-        .ok_or_else(missing)
+    let found = Api::<Namespace>::all(connection.client.clone()).get_opt(name).await;
+    found.map_err(ClusterError::wrap_api_error("read a namespace"))?.ok_or_else(missing)
 }
 
 /// Resolves the settings of the `protect` command: the group to join, and whether to use sidecars
@@ -100,11 +96,8 @@ pub async fn resolve_protect_settings(
     let (has_agents, group) = (flags.has_node_agents(), request.group.clone());
     let group = group.unwrap_or_else(|| GroupName::default_in(&system));
     let group_namespace = get_namespace(connection, &group.namespace).await?;
-    let existing = connection
-        .with_namespace(&group.namespace)
-        .namespaced_api()
-        .get_opt(&group.name)
-        .await;
+    let existing =
+        connection.with_namespace(&group.namespace).namespaced_api().get_opt(&group.name).await;
     let existing = existing.map_err(ClusterError::wrap_api_error("read the group"))?;
     let mut plan = NamespaceProtection {
         has_pair_keys: existing.is_none() && flags.has_pair_keys(),
@@ -118,11 +111,7 @@ pub async fn resolve_protect_settings(
     if plan.placement == MemberPlacement::Node && !has_agents {
         problems.push("no node agents are installed; set `nodeAgent.enabled=true` in the chart, or use --placement sidecar".to_owned());
     }
-    if request.is_rehearsal
-        && plan
-            .existing
-            .as_ref()
-            .is_some_and(|it| it.spec.migration.is_none())
+    if request.is_rehearsal && plan.existing.as_ref().is_some_and(|it| it.spec.migration.is_none())
     {
         problems.push(format!(
             "GetVpnGroup `{}` has no `spec.migration`, which a rehearsal needs",
@@ -146,18 +135,11 @@ pub async fn resolve_protect_settings(
         if request.is_dry_run {
             plan.allow_in_local_copy([&object.metadata]);
         }
-        let members: Vec<GroupMember> = connection
-            .with_namespace(name)
-            .list(None, "list GroupMembers")
-            .await?;
+        let members: Vec<GroupMember> =
+            connection.with_namespace(name).list(None, "list GroupMembers").await?;
         problems.extend(plan.check_prerequisites(&object.metadata, &members));
-        let encrypts = (members
-            .iter()
-            .filter(|it| it.name_any() == DEFAULT_GROUP_MEMBER_NAME))
-        .any(|it| {
-            it.migration()
-                .is_none_or(|it| it.step > MigrationStep::InboundOnly)
-        });
+        let encrypts = (members.iter().filter(|it| it.name_any() == DEFAULT_GROUP_MEMBER_NAME))
+            .any(|it| it.migration().is_none_or(|it| it.step > MigrationStep::InboundOnly));
         if request.is_rehearsal && encrypts {
             problems.push(format!(
                 "namespace `{name}` already encrypts, so there is nothing to rehearse"
@@ -186,14 +168,10 @@ pub async fn resolve_protect_settings(
         result => problems.extend(result?),
     }
     if !problems.is_empty() {
-        return Err(ClusterError::Usage(format!(
-            "{}\nNothing was changed.",
-            problems.join("\n")
-        )));
+        return Err(ClusterError::Usage(format!("{}\nNothing was changed.", problems.join("\n"))));
     }
-    if let Some(secret) = flags
-        .image_pull_secret()
-        .filter(|_| plan.placement == MemberPlacement::Node)
+    if let Some(secret) =
+        flags.image_pull_secret().filter(|_| plan.placement == MemberPlacement::Node)
     {
         warn_about_pull_secret(connection, secret).await;
     }
@@ -231,20 +209,13 @@ pub async fn find_plugin_policies<'a>(
     let name = &namespace.name_any();
     let listed = match policies.policies.is_empty() {
         true => Ok(Vec::new()),
-        false => {
-            connection
-                .with_namespace(name)
-                .list(None, "list pods")
-                .await
-        }
+        false => connection.with_namespace(name).list(None, "list pods").await,
     };
     let pods: Vec<Pod> = match listed {
         Err(error) if error.is_forbidden() => Vec::new(),
         listed => listed?,
     };
-    let pods = pods
-        .iter()
-        .filter(|it| !is_finished(it) && !uses_host_network(it));
+    let pods = pods.iter().filter(|it| !is_finished(it) && !uses_host_network(it));
     Ok(policies.find_selecting(&NamespacePods {
         name,
         labels: Some(namespace.labels()),
@@ -272,9 +243,7 @@ async fn check_webhooks(
         group_namespace: &group_namespace.metadata,
         group: &plan.group.name,
     };
-    Ok((namespaces.iter())
-        .flat_map(|name| webhooks.find_cycles(name, control_plane))
-        .collect())
+    Ok((namespaces.iter()).flat_map(|name| webhooks.find_cycles(name, control_plane)).collect())
 }
 
 /// Returns an error message if a ResourceQuota would reject pods once they have a sidecar.
@@ -284,13 +253,7 @@ async fn check_quotas(
 ) -> Result<Option<String>, ClusterError> {
     let quotas: Vec<ResourceQuota> = connection.list(None, "list ResourceQuotas").await?;
     let ranges: Vec<LimitRange> = connection.list(None, "list LimitRanges").await?;
-    let member = members
-        .iter()
-        .find(|member| member.spec.pod_selector.is_some());
+    let member = members.iter().find(|member| member.spec.pod_selector.is_some());
     let resources = member.map(|member| member.spec.sidecar.resources.clone());
-    Ok(find_quota_conflict(
-        &resources.unwrap_or_default(),
-        &quotas,
-        &ranges,
-    ))
+    Ok(find_quota_conflict(&resources.unwrap_or_default(), &quotas, &ranges))
 }

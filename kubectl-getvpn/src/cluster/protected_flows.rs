@@ -26,9 +26,7 @@ pub async fn load_policy(
     let groups: Vec<GetVpnGroup> = namespaced.list(None, "list groups").await?;
     let associations: Vec<SecurityAssociation> =
         namespaced.list(None, "list SecurityAssociations").await?;
-    let mut named = groups
-        .iter()
-        .filter(|it| it.metadata.name.as_deref() == Some(group));
+    let mut named = groups.iter().filter(|it| it.metadata.name.as_deref() == Some(group));
     named.try_for_each(super::key_servers::require_managed_key_servers)?;
     let validation = namespace::validate_resources(&groups, &associations, &[] as &[GroupMember]);
     let Some(validated) = validation.group(group) else {
@@ -53,12 +51,7 @@ pub fn find_encrypted_flow(
 ) -> Option<Flow> {
     let policy = effective_policy(policy, from, to)?;
     let try_flow = |protocol, ports| {
-        let flow = Flow {
-            source: from.address,
-            destination: to.address,
-            protocol,
-            ports,
-        };
+        let flow = Flow { source: from.address, destination: to.address, protocol, ports };
         is_encrypted(&policy, flow).then_some(flow)
     };
     let sources = candidate_ports(&policy, |rule| &rule.source_ports);
@@ -73,11 +66,7 @@ pub fn find_encrypted_flow(
             }
         }
     }
-    let ping = if from.address.is_ipv4() {
-        ICMP
-    } else {
-        ICMP_V6
-    };
+    let ping = if from.address.is_ipv4() { ICMP } else { ICMP_V6 };
     try_flow(ping, None)
 }
 
@@ -123,11 +112,7 @@ fn effective_policy(
     let mut merged = policy.clone();
     let associations = merged.security_associations.iter_mut();
     if let Some(first) = associations.min_by_key(|association| association.order) {
-        let exceptions = from
-            .bypass
-            .iter()
-            .chain(&to.bypass)
-            .flat_map(bypass_flow_to_deny_rules);
+        let exceptions = from.bypass.iter().chain(&to.bypass).flat_map(bypass_flow_to_deny_rules);
         let rules = std::mem::take(&mut first.rules);
         first.rules = exceptions.chain(rules).collect();
     }
@@ -221,31 +206,17 @@ mod tests {
             Some((TCP, Some((PROBE_PORT, PROBE_PORT))))
         );
         let web = bidirectional_rules("Permit", TCP, &json!([[443, 443]]));
-        assert_eq!(
-            select_flow(&policy(&web)),
-            Some((TCP, Some((PROBE_PORT, 443))))
-        );
+        assert_eq!(select_flow(&policy(&web)), Some((TCP, Some((PROBE_PORT, 443)))));
         let voice = bidirectional_rules("Permit", UDP, &json!([[16_384, 32_767]]));
-        assert_eq!(
-            select_flow(&policy(&voice)),
-            Some((UDP, Some((PROBE_PORT, 32_767))))
-        );
+        assert_eq!(select_flow(&policy(&voice)), Some((UDP, Some((PROBE_PORT, 32_767)))));
         let ping = rule("Permit", Some(ICMP), json!([]), json!([]));
         assert_eq!(select_flow(&policy(&[ping])), Some((ICMP, None)));
 
         let [forward, _] = web;
-        assert_eq!(
-            select_flow(&policy(&[forward])),
-            None,
-            "responses would be unencrypted"
-        );
+        assert_eq!(select_flow(&policy(&[forward])), None, "responses would be unencrypted");
         let mut receive_only = policy(&[all]);
         receive_only.direction = Direction::ReceiveOnly;
-        assert_eq!(
-            select_flow(&receive_only),
-            None,
-            "receive-only members do not encrypt"
-        );
+        assert_eq!(select_flow(&receive_only), None, "receive-only members do not encrypt");
     }
 
     #[test]
@@ -291,9 +262,7 @@ mod tests {
         };
         assert_eq!(protocol(&one, &other), Some(UDP));
         assert_eq!(protocol(&other, &one), Some(UDP));
-        other.bypass = vec![exception(
-            json!({"name": "one", "destination": "10.1.0.1/32"}),
-        )];
+        other.bypass = vec![exception(json!({"name": "one", "destination": "10.1.0.1/32"}))];
         assert_eq!(protocol(&one, &other), None);
     }
 }

@@ -83,9 +83,7 @@ pub(crate) fn to_json(object: &impl Serialize) -> Value {
 /// Returns the status of an object's condition, or `Unknown` if the condition is not set yet.
 pub fn condition_status<'a>(object: &'a Value, kind: &str) -> &'a str {
     let found = array_items(&object["status"]["conditions"]).find(|it| it["type"] == kind);
-    found
-        .and_then(|it| it["status"].as_str())
-        .unwrap_or("Unknown")
+    found.and_then(|it| it["status"].as_str()).unwrap_or("Unknown")
 }
 
 /// Fetches a group by name. Fails with a usage error if the group does not exist.
@@ -102,11 +100,7 @@ pub async fn list_groups(
 ) -> Result<Vec<GetVpnGroup>, ClusterError> {
     match name {
         Some(name) => Ok(vec![get_group(connection, name).await?]),
-        None => {
-            connection
-                .list(connection.group_selector.as_deref(), "list groups")
-                .await
-        }
+        None => connection.list(connection.group_selector.as_deref(), "list groups").await,
     }
 }
 
@@ -145,20 +139,10 @@ pub async fn fetch_group_rows(
 /// Makes a group's JSON suitable for `kubectl apply`. Removes the fields that this plugin or the
 /// API server added.
 pub fn remove_generated_fields(group: &mut Value) {
-    const COMPUTED_FIELDS: [&str; 4] = [
-        "ready",
-        "senderIDsLeft",
-        "groupMembers",
-        "groupMembersError",
-    ];
-    const SERVER_METADATA_FIELDS: [&str; 6] = [
-        "creationTimestamp",
-        "generation",
-        "managedFields",
-        "resourceVersion",
-        "selfLink",
-        "uid",
-    ];
+    const COMPUTED_FIELDS: [&str; 4] =
+        ["ready", "senderIDsLeft", "groupMembers", "groupMembersError"];
+    const SERVER_METADATA_FIELDS: [&str; 6] =
+        ["creationTimestamp", "generation", "managedFields", "resourceVersion", "selfLink", "uid"];
     remove_fields(group, "", &COMPUTED_FIELDS);
     remove_fields(group, "/metadata", &SERVER_METADATA_FIELDS);
     remove_fields(group, "/metadata/annotations", &[LAST_APPLIED_ANNOTATION]);
@@ -191,9 +175,7 @@ async fn fetch_group_member_conditions(
     let (key, mut reports) = (GroupKey::from_group(group), Vec::new());
     let shared = group.status.iter().flat_map(|it| &it.namespaces).flatten();
     for namespace in sorted_unique(shared.chain([&connection.namespace])) {
-        let api = connection
-            .with_namespace(namespace)
-            .namespaced_api::<GroupMember>();
+        let api = connection.with_namespace(namespace).namespaced_api::<GroupMember>();
         let members = match api.list(&ListParams::default()).await {
             Err(error) if is_forbidden(&error) && *namespace != connection.namespace => {
                 runtime::print_error!(
@@ -273,9 +255,7 @@ async fn fetch_rows_from_key_servers<T: Serialize>(
         let response =
             match KeyServerClients::connect(&connection.with_namespace(&namespace), &group).await {
                 Ok(servers) => {
-                    servers
-                        .request(async |client| query(client, &group_name).await)
-                        .await
+                    servers.request(async |client| query(client, &group_name).await).await
                 }
                 Err(error) => Err(error),
             };
@@ -330,10 +310,7 @@ async fn list_member_pods_in_namespace(
     let in_group = |member: &&GroupMember| GroupKey::from_member(member) == group;
     let pods = connection.list(None, "list pods");
     let with_member = |pod: Pod| {
-        let member = group_members_for_pod(&pod, &selectors)
-            .into_iter()
-            .find(in_group)?
-            .clone();
+        let member = group_members_for_pod(&pod, &selectors).into_iter().find(in_group)?.clone();
         Some((pod, member))
     };
     Ok(pods.await?.into_iter().filter_map(with_member).collect())

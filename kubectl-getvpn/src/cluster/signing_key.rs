@@ -31,10 +31,7 @@ impl fmt::Display for SigningKeyState {
             ),
             Self::Missing => formatter.write_str("does not have the key yet"),
             Self::Unreachable(reason) => {
-                write!(
-                    formatter,
-                    "{reason}; will receive the key when it is back online"
-                )
+                write!(formatter, "{reason}; will receive the key when it is back online")
             }
         }
     }
@@ -51,9 +48,7 @@ pub fn key_states_by_server(
     fingerprint: &str,
     responses: &[(String, Result<ServerStatus, ClusterError>)],
 ) -> BTreeMap<String, SigningKeyState> {
-    let statuses = responses
-        .iter()
-        .filter_map(|(_, response)| response.as_ref().ok());
+    let statuses = responses.iter().filter_map(|(_, response)| response.as_ref().ok());
     let mut results: BTreeMap<String, SigningKeyState> = statuses
         .flat_map(|status| &status.peers)
         .map(|peer| {

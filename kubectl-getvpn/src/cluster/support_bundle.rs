@@ -23,14 +23,8 @@ const REDACTED_PLACEHOLDER: &str = "(left out)";
 /// Names of getvpn's containers, whose command lines contain no secrets.
 const GETVPN_CONTAINERS: [&str; 2] = [crds::pod::CONTAINER, key_server::CONTAINER];
 /// Container fields that may contain commands, passwords or HTTP headers.
-const SENSITIVE_CONTAINER_FIELDS: [&str; 6] = [
-    "command",
-    "args",
-    "lifecycle",
-    "startupProbe",
-    "readinessProbe",
-    "livenessProbe",
-];
+const SENSITIVE_CONTAINER_FIELDS: [&str; 6] =
+    ["command", "args", "lifecycle", "startupProbe", "readinessProbe", "livenessProbe"];
 
 /// Writer for the support bundle's `.tar.gz` archive.
 pub struct SupportBundleWriter<W: Write> {
@@ -104,11 +98,7 @@ pub fn getvpn_container_name(pod: &Value) -> &'static str {
 pub fn redact_object(object: &Value) -> Value {
     let mut object = object.clone();
     remove_fields(&mut object["metadata"], "", &["managedFields"]);
-    remove_fields(
-        &mut object,
-        "/metadata/annotations",
-        &[LAST_APPLIED_ANNOTATION],
-    );
+    remove_fields(&mut object, "/metadata/annotations", &[LAST_APPLIED_ANNOTATION]);
     for list in ["containers", "initContainers", "ephemeralContainers"] {
         let containers = object["spec"][list].as_array_mut();
         for container in containers.into_iter().flatten() {
@@ -119,10 +109,7 @@ pub fn redact_object(object: &Value) -> Value {
                     variable["value"] = REDACTED_PLACEHOLDER.into();
                 }
             }
-            if !GETVPN_CONTAINERS
-                .iter()
-                .any(|name| container["name"] == *name)
-            {
+            if !GETVPN_CONTAINERS.iter().any(|name| container["name"] == *name) {
                 for field in SENSITIVE_CONTAINER_FIELDS {
                     if let Some(value) = container.get_mut(field) {
                         *value = REDACTED_PLACEHOLDER.into();
@@ -167,10 +154,7 @@ mod tests {
         let text = "a -----BEGIN CERTIFICATE-----\nAA\n-----END CERTIFICATE-----\nb -----BEGIN EC PRIVATE KEY-----\nSECRET\n-----END EC PRIVATE KEY----- c";
         let redacted = redact_private_keys(text);
         assert!(!redacted.contains("SECRET"), "{redacted}");
-        assert!(
-            redacted.contains("-----BEGIN CERTIFICATE-----\nAA"),
-            "{redacted}"
-        );
+        assert!(redacted.contains("-----BEGIN CERTIFICATE-----\nAA"), "{redacted}");
         assert!(redacted.ends_with(" c"), "{redacted}");
     }
 
@@ -210,10 +194,7 @@ mod tests {
         let sanitized = redact_object(&pod);
         assert!(!sanitized.to_string().contains("hunter2"), "{sanitized}");
         assert_eq!(sanitized["spec"]["containers"][0]["image"], "redis");
-        assert_eq!(
-            sanitized["spec"]["initContainers"][0]["args"],
-            json!(["pod"])
-        );
+        assert_eq!(sanitized["spec"]["initContainers"][0]["args"], json!(["pod"]));
     }
 
     #[test]
@@ -234,28 +215,16 @@ mod tests {
         let mut out = Vec::new();
         let mut dump = SupportBundleWriter::new(&mut out, "dump", 1_700_000_000);
         dump.add_text("a.log", "line\n").expect("written");
-        dump.add_objects("groups", &[json!({"kind": "GetVpnGroup"})])
-            .expect("written");
+        dump.add_objects("groups", &[json!({"kind": "GetVpnGroup"})]).expect("written");
         let forbidden = Err(ClusterError::Usage("forbidden".to_owned()));
-        dump.add_objects_or_error("operator", &forbidden)
-            .expect("written");
+        dump.add_objects_or_error("operator", &forbidden).expect("written");
         assert_eq!(dump.finish().expect("ended"), 3);
         let mut archive = tar::Archive::new(flate2::read::GzDecoder::new(out.as_slice()));
         let names: Vec<String> = archive
             .entries()
             .expect("entries")
-            .map(|entry| {
-                entry
-                    .expect("entry")
-                    .path()
-                    .expect("path")
-                    .display()
-                    .to_string()
-            })
+            .map(|entry| entry.expect("entry").path().expect("path").display().to_string())
             .collect();
-        assert_eq!(
-            names,
-            ["dump/a.log", "dump/groups.yaml", "dump/operator.txt"]
-        );
+        assert_eq!(names, ["dump/a.log", "dump/groups.yaml", "dump/operator.txt"]);
     }
 }

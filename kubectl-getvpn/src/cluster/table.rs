@@ -57,9 +57,7 @@ impl TypedValueParser for OutputFormatParser {
 
     fn possible_values(&self) -> Option<Box<dyn Iterator<Item = PossibleValue> + '_>> {
         Some(Box::new(
-            OutputFormat::value_variants()
-                .iter()
-                .filter_map(OutputFormat::to_possible_value),
+            OutputFormat::value_variants().iter().filter_map(OutputFormat::to_possible_value),
         ))
     }
 }
@@ -69,29 +67,20 @@ impl TypedValueParser for OutputFormatParser {
 fn parse_output_format(text: &str) -> Result<OutputFormat, String> {
     const FORMATS: &str = "must be table, wide, json, yaml, name, jsonpath=TEMPLATE or custom-columns=HEADING:JSONPATH,...; `edges` also takes dot and mermaid, and `report` FILE.html and FILE.json";
     let parse_column = |column: &str| {
-        let (heading, query) = column
-            .split_once(':')
-            .ok_or("each column must be HEADING:JSONPATH")?;
-        Ok((
-            heading.to_owned(),
-            Query::parse(query.trim_matches(['{', '}']))?,
-        ))
+        let (heading, query) =
+            column.split_once(':').ok_or("each column must be HEADING:JSONPATH")?;
+        Ok((heading.to_owned(), Query::parse(query.trim_matches(['{', '}']))?))
     };
     match text.split_once('=') {
-        Some(("jsonpath", template)) => Ok(OutputFormat::JsonPath(Box::leak(Box::new(
-            Template::parse(template)?,
-        )))),
+        Some(("jsonpath", template)) => {
+            Ok(OutputFormat::JsonPath(Box::leak(Box::new(Template::parse(template)?))))
+        }
         Some(("custom-columns", columns)) => {
-            let columns = columns
-                .split(',')
-                .map(parse_column)
-                .collect::<Result<Vec<_>, String>>()?;
+            let columns =
+                columns.split(',').map(parse_column).collect::<Result<Vec<_>, String>>()?;
             Ok(OutputFormat::CustomColumns(columns.leak()))
         }
-        _ if [".html", ".htm", ".json"]
-            .iter()
-            .any(|it| text.to_lowercase().ends_with(it)) =>
-        {
+        _ if [".html", ".htm", ".json"].iter().any(|it| text.to_lowercase().ends_with(it)) => {
             Ok(OutputFormat::File(text.to_owned().leak()))
         }
         _ => OutputFormat::from_str(text, true).map_err(|_| FORMATS.to_owned()),
@@ -122,16 +111,14 @@ pub fn render_structured(output: OutputFormat, value: &impl Serialize) -> String
         OutputFormat::JsonPath(template) => template.render(&as_object()),
         OutputFormat::CustomColumns(columns) => {
             let object = as_object();
-            let rows = object["items"]
-                .as_array()
-                .map_or(std::slice::from_ref(&object), Vec::as_slice);
+            let rows =
+                object["items"].as_array().map_or(std::slice::from_ref(&object), Vec::as_slice);
             let cell = |row, query: &Query| match query.format(row, ",").as_str() {
                 "" => "<none>".to_owned(),
                 text => crds::text::to_single_line(text),
             };
-            let rows = rows
-                .iter()
-                .map(|row| columns.iter().map(|(_, query)| cell(row, query)).collect());
+            let rows =
+                rows.iter().map(|row| columns.iter().map(|(_, query)| cell(row, query)).collect());
             let headings = columns.iter().map(|(heading, _)| heading.clone()).collect();
             align_columns(std::iter::once(headings).chain(rows))
         }
@@ -153,29 +140,19 @@ pub struct Column {
 impl Column {
     /// Creates a column that is always shown.
     pub const fn new(heading: &'static str, pointer: &'static str) -> Self {
-        Self {
-            heading,
-            pointer,
-            wide: false,
-        }
+        Self { heading, pointer, wide: false }
     }
 
     /// Creates a column that is shown only with `-o wide`.
     pub const fn new_wide_only(heading: &'static str, pointer: &'static str) -> Self {
-        Self {
-            heading,
-            pointer,
-            wide: true,
-        }
+        Self { heading, pointer, wide: true }
     }
 }
 
 /// Prepends a `NAMESPACE` column if there is none, because names are ambiguous across namespaces.
 pub fn with_namespace_column(columns: &[Column]) -> Vec<Column> {
     const NAMESPACE_COLUMN: Column = Column::new("NAMESPACE", "/namespace");
-    let present = columns
-        .iter()
-        .any(|column| column.heading == NAMESPACE_COLUMN.heading);
+    let present = columns.iter().any(|column| column.heading == NAMESPACE_COLUMN.heading);
     let first = (!present).then_some(NAMESPACE_COLUMN);
     first.into_iter().chain(columns.iter().copied()).collect()
 }
@@ -190,12 +167,7 @@ pub fn render(output: OutputFormat, objects: &[Value], columns: &[Column]) -> St
                 .filter(|column| !column.wide || output == OutputFormat::Wide)
                 .collect();
             let headings = shown.iter().map(|it| it.heading.to_owned()).collect();
-            let cells = |object| {
-                shown
-                    .iter()
-                    .map(|it| format_cell(object, it.pointer))
-                    .collect()
-            };
+            let cells = |object| shown.iter().map(|it| format_cell(object, it.pointer)).collect();
             align_columns(std::iter::once(headings).chain(objects.iter().map(cells)))
         }
         _ => render_structured(output, &objects),
@@ -285,21 +257,13 @@ mod tests {
     use super::*;
     use serde_json::json;
 
-    const COLUMNS: &[Column] = &[
-        Column::new("NAME", "/name"),
-        Column::new_wide_only("NUMBERS", "/numbers"),
-    ];
+    const COLUMNS: &[Column] =
+        &[Column::new("NAME", "/name"), Column::new_wide_only("NUMBERS", "/numbers")];
 
     #[test]
     fn a_wide_table_has_more_columns_and_an_absent_value_is_a_dash() {
-        let objects = [
-            json!({"name": "a", "numbers": [1, 2]}),
-            json!({"name": "bb"}),
-        ];
-        assert_eq!(
-            render(OutputFormat::Table, &objects, COLUMNS),
-            "NAME\na\nbb\n"
-        );
+        let objects = [json!({"name": "a", "numbers": [1, 2]}), json!({"name": "bb"})];
+        assert_eq!(render(OutputFormat::Table, &objects, COLUMNS), "NAME\na\nbb\n");
         assert_eq!(
             render(OutputFormat::Wide, &objects, COLUMNS),
             "NAME  NUMBERS\na     1,2\nbb    -\n"
@@ -318,10 +282,7 @@ mod tests {
     #[test]
     fn newlines_and_tabs_stay_in_one_cell() {
         let objects = [json!({"name": "a\tb\nc"})];
-        assert_eq!(
-            render(OutputFormat::Table, &objects, COLUMNS),
-            "NAME\na b c\n"
-        );
+        assert_eq!(render(OutputFormat::Table, &objects, COLUMNS), "NAME\na b c\n");
     }
 
     #[test]
@@ -346,12 +307,9 @@ mod tests {
 
     #[test]
     fn durations_use_two_largest_units() {
-        for (milliseconds, text) in [
-            (999, "0s"),
-            (61_000, "1m1s"),
-            (7_500_000, "2h5m"),
-            (273_600_000, "3d4h"),
-        ] {
+        for (milliseconds, text) in
+            [(999, "0s"), (61_000, "1m1s"), (7_500_000, "2h5m"), (273_600_000, "3d4h")]
+        {
             assert_eq!(format_duration(milliseconds), text);
         }
     }

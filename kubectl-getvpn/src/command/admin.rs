@@ -26,9 +26,7 @@ pub(super) async fn rekey(
     dry_run: bool,
 ) -> Result<ExitCode, CommandError> {
     if dry_run {
-        let status = servers
-            .request(async |client| client.group(group).await)
-            .await?;
+        let status = servers.request(async |client| client.group(group).await).await?;
         let effect = if request.replace {
             "all traffic keys would be replaced and the old ones deleted"
         } else {
@@ -41,9 +39,7 @@ pub(super) async fn rekey(
         );
         return Ok(ExitCode::SUCCESS);
     }
-    let accepted = servers
-        .request(async |client| client.rekey(group, request).await)
-        .await?;
+    let accepted = servers.request(async |client| client.rekey(group, request).await).await?;
     try_println!(
         "rekey of {group} is committed (generation {}); it goes to {}",
         accepted.generation,
@@ -65,9 +61,7 @@ pub(super) async fn evict_member(
             let listed = servers.request(async |client| client.members(group).await);
             let listed = listed.await.unwrap_or_default();
             let known = listed.iter().map(|it| it.identity.as_str());
-            return Err(
-                object_reference::add_typo_suggestion(error, &request.member, known).into(),
-            );
+            return Err(object_reference::add_typo_suggestion(error, &request.member, known).into());
         }
     };
     try_println!(
@@ -84,9 +78,7 @@ pub(super) async fn readmit_member(
     member: String,
 ) -> Result<ExitCode, CommandError> {
     let request = AdmitRequest { member };
-    let admitted = servers
-        .request(async |client| client.admit(group, &request).await)
-        .await;
+    let admitted = servers.request(async |client| client.admit(group, &request).await).await;
     if let Err(error) = admitted {
         let listed = servers.request(async |client| client.evicted(group).await);
         let listed = listed.await.unwrap_or_default();
@@ -104,13 +96,10 @@ pub(super) async fn recover(
 ) -> Result<ExitCode, CommandError> {
     let statuses = servers.fetch_statuses().await;
     let responding = Vec::from_iter(
-        statuses
-            .iter()
-            .filter_map(|(name, status)| Some((name, status.as_ref().ok()?))),
+        statuses.iter().filter_map(|(name, status)| Some((name, status.as_ref().ok()?))),
     );
-    let newest = responding
-        .iter()
-        .max_by_key(|(_, it)| (it.role == ServerRole::Primary, it.applied_index));
+    let newest =
+        responding.iter().max_by_key(|(_, it)| (it.role == ServerRole::Primary, it.applied_index));
     let Some((survivor, _)) = newest else {
         return Err(servers
             .error("no key server responds; start the one that kept its data")
@@ -134,10 +123,7 @@ pub(super) async fn recover(
     wait_for_primary(servers, "the other key servers to join", |primary| {
         let has_joined = |name: &str| {
             name == primary.name
-                || primary
-                    .peers
-                    .iter()
-                    .any(|it| it.name == name && it.reachable == Some(true))
+                || primary.peers.iter().any(|it| it.name == name && it.reachable == Some(true))
         };
         responding.iter().all(|(_, it)| has_joined(&it.name))
     })
@@ -191,9 +177,7 @@ async fn wait_for_rekey_acks(
         tokio::time::sleep(POLL_INTERVAL).await;
         // Collect the rekey acknowledgement counts. Skip key servers that do not respond.
         for (_, status) in servers.fetch_statuses().await {
-            status
-                .iter()
-                .for_each(|status| delivery.update_from_status(status));
+            status.iter().for_each(|status| delivery.update_from_status(status));
         }
     }
     Ok(delivery.print_result()?)

@@ -129,9 +129,7 @@ impl ClusterSession {
                 unreachable!("`run` handles it, with the global flags")
             }
             ClusterCommand::Protect(arguments) => self.protect(arguments).await,
-            ClusterCommand::Unprotect {
-                targets, now: true, ..
-            } => self.release(targets).await,
+            ClusterCommand::Unprotect { targets, now: true, .. } => self.release(targets).await,
             ClusterCommand::Unprotect { targets, force, .. } => {
                 self.unprotect(targets, force).await
             }
@@ -145,24 +143,12 @@ impl ClusterSession {
             }
             ClusterCommand::Keyservers(listing) => self.list(ListKind::KeyServers, listing).await,
             ClusterCommand::Members { listing, evicted } => {
-                let list = if evicted {
-                    ListKind::Evicted
-                } else {
-                    ListKind::Members
-                };
+                let list = if evicted { ListKind::Evicted } else { ListKind::Members };
                 self.list(list, listing).await
             }
             ClusterCommand::Sa(listing) => self.list(ListKind::Keys, listing).await,
-            ClusterCommand::Rekey {
-                group,
-                replace,
-                key_encryption_key,
-                dry_run,
-            } => {
-                let request = RekeyRequest {
-                    replace,
-                    key_encryption_key,
-                };
+            ClusterCommand::Rekey { group, replace, key_encryption_key, dry_run } => {
+                let request = RekeyRequest { replace, key_encryption_key };
                 let (session, group) = self.resolve_group(group).await?;
                 let servers = session.connect_to_key_servers(&group).await?;
                 admin::rekey(&servers, &group, &request, dry_run).await
@@ -188,19 +174,11 @@ impl ClusterSession {
                 let (session, group) = self.resolve_group(group).await?;
                 admin::recover(&session.connect_to_key_servers(&group).await?, force).await
             }
-            ClusterCommand::Reregister {
-                pod,
-                group,
-                fresh,
-                dry_run,
-            } => match pod {
+            ClusterCommand::Reregister { pod, group, fresh, dry_run } => match pod {
                 Some(pod) => self.reregister_pod(&pod, fresh, dry_run).await,
                 // Re-register the whole group if no pod is given. The argument parser then requires
                 // `--group`.
-                None => {
-                    self.reregister_group(&group.unwrap_or_default(), dry_run)
-                        .await
-                }
+                None => self.reregister_group(&group.unwrap_or_default(), dry_run).await,
             },
             ClusterCommand::EncryptStatus { pod } => {
                 match object_reference::resolve_host(connection, &pod).await? {

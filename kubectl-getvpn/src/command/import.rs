@@ -29,9 +29,8 @@ pub(super) fn run(
         texts.push(text::decode_lenient(&bytes));
     }
     let named = names.iter().zip(&texts);
-    let sources: Vec<IosConfigFile<'_>> = named
-        .map(|(name, text)| IosConfigFile { name, text })
-        .collect();
+    let sources: Vec<IosConfigFile<'_>> =
+        named.map(|(name, text)| IosConfigFile { name, text }).collect();
     let import = match directory {
         Some(directory) => import_with_routers_as_members(&sources, addresses, directory)?,
         None => {
@@ -115,10 +114,7 @@ fn write_router_files(
             encode_hex(bytes.as_slice())
         });
         let key = key.as_ref().map(|key| key.as_str());
-        file(
-            &format!("{}.cfg", router.name),
-            &[router.migrate.render(key)],
-        )?;
+        file(&format!("{}.cfg", router.name), &[router.migrate.render(key)])?;
         let rollback_name = format!("{}.back.cfg", router.name);
         file(&rollback_name, &[router.rollback.render(key)])?;
         for address in &router.addresses {

@@ -41,24 +41,14 @@ pub(super) fn run(command: LabCommand, output: OutputFormat) -> Result<ExitCode,
 fn dispatch(command: LabCommand, output: OutputFormat) -> Result<ExitCode, LabError> {
     match command {
         LabCommand::Demo { file } => demo::run(file),
-        LabCommand::Up {
-            file,
-            members,
-            name,
-            keep,
-        } => {
+        LabCommand::Up { file, members, name, keep } => {
             let name = name.map(|name| name.parse::<LabName>()).transpose()?;
             // Become root now, while the process is still single-threaded. Ignore a failure here,
             // because `bring_up` reports it after validating the input files.
             let _ = preflight::become_root();
             let mut progress = Progress::with_stderr_output();
             interrupt::install_signal_handlers()?;
-            let options = UpOptions {
-                files: file,
-                name,
-                members,
-                keep,
-            };
+            let options = UpOptions { files: file, name, members, keep };
             let lab = bring_up(&options, &mut progress)?;
             progress.print_line(&format!(
                 "lab `{}` is up after {:.1} s: {}, {}",
@@ -67,17 +57,11 @@ fn dispatch(command: LabCommand, output: OutputFormat) -> Result<ExitCode, LabEr
                 counted(lab.key_servers().count(), "key server", "key servers"),
                 counted(lab.members().count(), "member", "members")
             ));
-            progress.print_line(&format!(
-                "next: kubectl getvpn lab ping --all --name {}",
-                lab.name
-            ));
+            progress
+                .print_line(&format!("next: kubectl getvpn lab ping --all --name {}", lab.name));
             Ok(ExitCode::SUCCESS)
         }
-        LabCommand::Apply {
-            which: selector,
-            file,
-            members,
-        } => {
+        LabCommand::Apply { which: selector, file, members } => {
             apply(
                 &mut load_selected_lab(&selector)?,
                 &file,
@@ -90,57 +74,27 @@ fn dispatch(command: LabCommand, output: OutputFormat) -> Result<ExitCode, LabEr
             output::print_status(&load_selected_lab(&selector)?, output)?;
             Ok(ExitCode::SUCCESS)
         }
-        LabCommand::Ping {
-            which: selector,
-            nodes,
-            all: _,
-            ipv6,
-            wait,
-        } => ping(&load_selected_lab(&selector)?, &nodes, ipv6, wait),
-        LabCommand::Exec {
-            which: selector,
-            node,
-            program,
-        } => exec(&load_selected_lab(&selector)?, &node, &program),
-        LabCommand::Capture {
-            which: selector,
-            write,
-            seconds,
-            count,
-        } => {
-            let limits = (Duration::from_secs(seconds), count.unwrap_or(u64::MAX));
-            capture_packets(
-                &load_selected_lab(&selector)?,
-                write.as_deref(),
-                limits,
-                output,
-            )
+        LabCommand::Ping { which: selector, nodes, all: _, ipv6, wait } => {
+            ping(&load_selected_lab(&selector)?, &nodes, ipv6, wait)
         }
-        LabCommand::Kill {
-            which: selector,
-            node,
-            gracefully,
-        } => {
+        LabCommand::Exec { which: selector, node, program } => {
+            exec(&load_selected_lab(&selector)?, &node, &program)
+        }
+        LabCommand::Capture { which: selector, write, seconds, count } => {
+            let limits = (Duration::from_secs(seconds), count.unwrap_or(u64::MAX));
+            capture_packets(&load_selected_lab(&selector)?, write.as_deref(), limits, output)
+        }
+        LabCommand::Kill { which: selector, node, gracefully } => {
             let lab = load_selected_lab(&selector)?;
-            let node = if node == "primary" {
-                fetch_primary_key_server_name(&lab)?
-            } else {
-                node
-            };
+            let node = if node == "primary" { fetch_primary_key_server_name(&lab)? } else { node };
             node_control::kill(&lab, &node, !gracefully)?;
             try_println!("{node} is gone");
             Ok(ExitCode::SUCCESS)
         }
-        LabCommand::Partition {
-            which: selector,
-            node,
-            from,
-        } => create_network_partition(&load_selected_lab(&selector)?, &node, from.as_deref()),
-        LabCommand::Heal {
-            which: selector,
-            node,
-            all: _,
-        } => {
+        LabCommand::Partition { which: selector, node, from } => {
+            create_network_partition(&load_selected_lab(&selector)?, &node, from.as_deref())
+        }
+        LabCommand::Heal { which: selector, node, all: _ } => {
             let mut lab = load_selected_lab(&selector)?;
             match node {
                 Some(node) => node_control::recover_node(&mut lab, &node)?,
@@ -164,25 +118,16 @@ fn dispatch(command: LabCommand, output: OutputFormat) -> Result<ExitCode, LabEr
             );
             Ok(exit_code_for_checks(false))
         }
-        LabCommand::Rekey {
-            which: selector,
-            group,
-            replace,
-        } => rekey_group(&load_selected_lab(&selector)?, group, replace),
-        LabCommand::Evict {
-            which: selector,
-            member,
-        } => evict_member(&load_selected_lab(&selector)?, &member),
-        LabCommand::Admit {
-            which: selector,
-            member,
-        } => readmit_member(&load_selected_lab(&selector)?, &member),
-        LabCommand::Logs {
-            which: selector,
-            node,
-            tail,
-            follow,
-        } => {
+        LabCommand::Rekey { which: selector, group, replace } => {
+            rekey_group(&load_selected_lab(&selector)?, group, replace)
+        }
+        LabCommand::Evict { which: selector, member } => {
+            evict_member(&load_selected_lab(&selector)?, &member)
+        }
+        LabCommand::Admit { which: selector, member } => {
+            readmit_member(&load_selected_lab(&selector)?, &member)
+        }
+        LabCommand::Logs { which: selector, node, tail, follow } => {
             let lab = load_selected_lab(&selector)?;
             let node = lab.node(&node)?;
             if follow {
@@ -191,10 +136,7 @@ fn dispatch(command: LabCommand, output: OutputFormat) -> Result<ExitCode, LabEr
             try_print!("{}", node.log_tail(tail));
             Ok(ExitCode::SUCCESS)
         }
-        LabCommand::Down {
-            which: selector,
-            all,
-        } => tear_down_labs(&selector, all),
+        LabCommand::Down { which: selector, all } => tear_down_labs(&selector, all),
         LabCommand::MulticastRouter { ready, interfaces } => {
             multicast_router::run(&interfaces, &ready)?;
             Ok(ExitCode::SUCCESS)
@@ -208,10 +150,8 @@ fn load_selected_lab(selector: &LabSelector) -> Result<Lab, LabError> {
     if let Some(name) = &selector.name {
         return Lab::load(&name.parse()?);
     }
-    let no_lab_hint = format!(
-        "{}: start one with `kubectl getvpn lab up -f FILE`",
-        describe_missing_lab()
-    );
+    let no_lab_hint =
+        format!("{}: start one with `kubectl getvpn lab up -f FILE`", describe_missing_lab());
     let name = require_at_most_one_lab(Lab::list_names(), "--name")?;
     Lab::load(&name.ok_or(LabError::Usage(no_lab_hint))?)
 }
@@ -240,14 +180,12 @@ fn require_at_most_one_lab(
 
 fn fetch_primary_key_server_name(lab: &Lab) -> Result<String, LabError> {
     let group = lab.groups.first().map_or("", |it| &it.policy.name);
-    node_control::fetch_primary_status(lab, group)?
-        .map(|status| status.name)
-        .ok_or_else(|| {
-            LabError::Usage(
-                "there is currently no primary key server; check `kubectl getvpn lab status`"
-                    .to_owned(),
-            )
-        })
+    node_control::fetch_primary_status(lab, group)?.map(|status| status.name).ok_or_else(|| {
+        LabError::Usage(
+            "there is currently no primary key server; check `kubectl getvpn lab status`"
+                .to_owned(),
+        )
+    })
 }
 
 fn tear_down_labs(selector: &LabSelector, all: bool) -> Result<ExitCode, LabError> {
@@ -255,10 +193,9 @@ fn tear_down_labs(selector: &LabSelector, all: bool) -> Result<ExitCode, LabErro
     let names = match (&selector.name, all) {
         (Some(name), _) => vec![name.parse()?],
         (None, true) => down::list_existing_labs(),
-        (None, false) => Vec::from_iter(require_at_most_one_lab(
-            down::list_existing_labs(),
-            "--name, or --all",
-        )?),
+        (None, false) => {
+            Vec::from_iter(require_at_most_one_lab(down::list_existing_labs(), "--name, or --all")?)
+        }
     };
     if names.is_empty() && !all {
         try_println!("{}", describe_missing_lab());
@@ -273,19 +210,12 @@ fn tear_down_labs(selector: &LabSelector, all: bool) -> Result<ExitCode, LabErro
 
 fn ping(lab: &Lab, nodes: &[String], ipv6: bool, wait: u32) -> Result<ExitCode, LabError> {
     let pairs: Vec<(&Node, &Node)> = match nodes {
-        [from, to] => vec![(
-            lab.find_node_or_lan_host(from)?,
-            lab.find_node_or_lan_host(to)?,
-        )],
+        [from, to] => vec![(lab.find_node_or_lan_host(from)?, lab.find_node_or_lan_host(to)?)],
         // Ping all pairs if no nodes are given. clap ensures that `--all` is set in this case.
         _ => ping::list_full_mesh_pairs(lab),
     };
     let unanswered = ping::find_unreachable_pairs(&pairs, ipv6, wait)?;
-    try_println!(
-        "{} of {} pings answered",
-        pairs.len() - unanswered.len(),
-        pairs.len()
-    );
+    try_println!("{} of {} pings answered", pairs.len() - unanswered.len(), pairs.len());
     for (from, to) in &unanswered {
         try_println!("  no answer: {} -> {}", from.name, to.name);
     }
@@ -347,10 +277,7 @@ fn rekey_group(lab: &Lab, group: Option<String>, replace: bool) -> Result<ExitCo
             return Err(LabError::Usage(message.to_owned()));
         }
     };
-    let request = RekeyRequest {
-        replace,
-        ..RekeyRequest::default()
-    };
+    let request = RekeyRequest { replace, ..RekeyRequest::default() };
     let accepted =
         LabAdminClient::new(&lab.name)?.call_primary_key_server(lab, &group, async |client| {
             client.rekey(&group, &request).await
@@ -384,9 +311,6 @@ fn wait_for_rekey_acks(
 
 /// Replaces this process with `tail -F`. Returns only if the `exec` fails.
 fn follow_log(log: &Path, lines: usize) -> LabError {
-    let error = Program::new("tail")
-        .args(["-n", &lines.to_string(), "-F"])
-        .arg(log)
-        .exec();
+    let error = Program::new("tail").args(["-n", &lines.to_string(), "-F"]).arg(log).exec();
     LabError::wrap_file_error("run", Path::new("tail"))(error)
 }

@@ -39,15 +39,11 @@ impl RekeyProgress {
     ) -> Result<Self, ClientError> {
         let multicast = client.policy(group).await?.rekey.transport != RekeyTransport::Unicast;
         let members = client.members(group).await?;
-        let non_acking = members
-            .iter()
-            .filter(|member| multicast || !member.acknowledges);
+        let non_acking = members.iter().filter(|member| multicast || !member.acknowledges);
         Ok(Self {
             group: group.to_owned(),
             accepted: accepted.clone(),
-            non_acking: u32::try_from(non_acking.count())
-                .unwrap_or(u32::MAX)
-                .min(accepted.members),
+            non_acking: u32::try_from(non_acking.count()).unwrap_or(u32::MAX).min(accepted.members),
             confirmed: 0,
             deadline: runtime::clock::now() + ACK_TIMEOUT,
         })

@@ -49,13 +49,7 @@ const GROUP_COLUMNS: &[Column] = &[
 pub(super) async fn run(args: SiteArgs, output: OutputFormat) -> Result<ExitCode, CommandError> {
     let mut site = Site::load(&args.directory)?;
     match args.command {
-        SiteCommand::Init {
-            resources,
-            key_servers,
-            domain,
-            ca_certificate,
-            ca_key,
-        } => {
+        SiteCommand::Init { resources, key_servers, domain, ca_certificate, ca_key } => {
             let is_new = site.key_server_directories().next().is_none();
             for name in site.set_key_servers(key_servers)? {
                 runtime::print_error!(
@@ -63,10 +57,8 @@ pub(super) async fn run(args: SiteArgs, output: OutputFormat) -> Result<ExitCode
                 );
             }
             let absolute = |path: PathBuf| std::path::absolute(&path).unwrap_or(path);
-            site.member_ca = ca_certificate
-                .map(absolute)
-                .zip(ca_key.map(absolute))
-                .or(site.member_ca);
+            site.member_ca =
+                ca_certificate.map(absolute).zip(ca_key.map(absolute)).or(site.member_ca);
             site.domain = domain.or(site.domain);
             print_written(site.write_files(&load_resources(&resources.files)?)?)?;
             if is_new {
@@ -77,42 +69,21 @@ pub(super) async fn run(args: SiteArgs, output: OutputFormat) -> Result<ExitCode
         }
         SiteCommand::Policy { resources, group } => {
             let policy = load_resources(&resources.files)?.build_policy(&group)?;
-            let output = if output.is_structured() {
-                output
-            } else {
-                OutputFormat::Json
-            };
+            let output = if output.is_structured() { output } else { OutputFormat::Json };
             try_print!("{}", render_structured(output, &policy));
         }
-        SiteCommand::Apply {
-            resources,
-            dry_run,
-            prune,
-        } => {
-            apply::apply(
-                &mut site,
-                &load_resources(&resources.files)?,
-                dry_run,
-                prune,
-            )
-            .await?
+        SiteCommand::Apply { resources, dry_run, prune } => {
+            apply::apply(&mut site, &load_resources(&resources.files)?, dry_run, prune).await?
         }
         SiteCommand::Status => return print_status(&site, output).await,
         SiteCommand::Members { group, evicted } => {
             print_members(&site.connect()?, &group, evicted, output).await?
         }
-        SiteCommand::Rekey {
-            group,
-            replace,
-            key_encryption_key,
-        } => {
+        SiteCommand::Rekey { group, replace, key_encryption_key } => {
             return admin::rekey(
                 &site.connect()?,
                 &group,
-                &RekeyRequest {
-                    replace,
-                    key_encryption_key,
-                },
+                &RekeyRequest { replace, key_encryption_key },
                 false,
             )
             .await;
@@ -130,10 +101,7 @@ pub(super) async fn run(args: SiteArgs, output: OutputFormat) -> Result<ExitCode
 
 fn load_resources(files: &[PathBuf]) -> Result<ValidatedManifests, CommandError> {
     let resources = ValidatedManifests::load_for_site(files)?;
-    for note in resources
-        .warning_messages()
-        .into_iter()
-        .chain(describe_ignored_fields(&resources))
+    for note in resources.warning_messages().into_iter().chain(describe_ignored_fields(&resources))
     {
         runtime::print_error!("note: {note}");
     }
@@ -152,10 +120,7 @@ fn print_written(written: Written) -> Result<(), CommandError> {
 }
 
 fn print_expiry_times(site: &Site, output: OutputFormat) -> Result<(), CommandError> {
-    let (now, mut rows) = (
-        runtime::clock::since_epoch().as_secs().cast_signed(),
-        Vec::new(),
-    );
+    let (now, mut rows) = (runtime::clock::since_epoch().as_secs().cast_signed(), Vec::new());
     for (name, time) in site.list_expiry_times()? {
         let (date, days) = (format_date(time), (time - now).div_euclid(86_400));
         if days < EXPIRY_WARNING_DAYS {
@@ -180,24 +145,15 @@ async fn print_status(site: &Site, output: OutputFormat) -> Result<ExitCode, Com
             Err(error) => json!({"name": name, "role": "NoAnswer", "error": error.to_string()}),
         };
         if let Some(Some(certificate)) = installed.get(name) {
-            row["files"] = if certificate.is_current {
-                "current"
-            } else {
-                "outdated"
-            }
-            .into();
+            row["files"] = if certificate.is_current { "current" } else { "outdated" }.into();
             row["certificateExpires"] = format_date(certificate.expiry).into();
         }
         row
     }));
     try_print!("{}", render(output, &rows, KEY_SERVER_COLUMNS));
-    let responding = statuses
-        .iter()
-        .filter_map(|(_, status)| status.as_ref().ok());
-    if let Some(newest) = responding
-        .clone()
-        .max_by_key(|it| it.applied_index)
-        .filter(|_| output.is_table())
+    let responding = statuses.iter().filter_map(|(_, status)| status.as_ref().ok());
+    if let Some(newest) =
+        responding.clone().max_by_key(|it| it.applied_index).filter(|_| output.is_table())
     {
         let rows = newest.groups.iter().map(|group| {
             let mut row = to_json(group);
@@ -209,10 +165,7 @@ async fn print_status(site: &Site, output: OutputFormat) -> Result<ExitCode, Com
     }
     print_expiry_times(site, output)?;
     Ok(exit_code_for_checks(
-        responding
-            .filter(|it| it.role != ServerRole::NoQuorum)
-            .count()
-            == statuses.len(),
+        responding.filter(|it| it.role != ServerRole::NoQuorum).count() == statuses.len(),
     ))
 }
 
@@ -223,14 +176,10 @@ async fn print_members(
     output: OutputFormat,
 ) -> Result<(), CommandError> {
     let (mut rows, columns): (Vec<Value>, _) = if evicted {
-        let listed = servers
-            .request(async |client| client.evicted(group).await)
-            .await?;
+        let listed = servers.request(async |client| client.evicted(group).await).await?;
         (listed.iter().map(to_json).collect(), EVICTED_MEMBER_COLUMNS)
     } else {
-        let listed = servers
-            .request(async |client| client.members(group).await)
-            .await?;
+        let listed = servers.request(async |client| client.members(group).await).await?;
         let rows = listed.iter().map(|member| {
             let mut row = to_json(member);
             add_registration_age(&mut row, member);

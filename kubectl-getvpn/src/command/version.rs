@@ -51,19 +51,11 @@ pub(super) fn run(
 async fn fetch_operator_versions(
     mut arguments: ClusterArguments,
 ) -> Result<Vec<String>, ClusterError> {
-    arguments
-        .request_timeout
-        .get_or_insert(DEFAULT_REQUEST_TIMEOUT);
+    arguments.request_timeout.get_or_insert(DEFAULT_REQUEST_TIMEOUT);
     let installation = Installation::find(&Connection::open(&arguments).await?).await?;
-    let mut pods: Vec<Pod> = installation
-        .namespaced
-        .list(Some(OPERATOR_SELECTOR), "list the operator's pods")
-        .await?;
+    let mut pods: Vec<Pod> =
+        installation.namespaced.list(Some(OPERATOR_SELECTOR), "list the operator's pods").await?;
     pods.retain(|it| it.status.as_ref().and_then(|it| it.phase.as_deref()) == Some("Running"));
-    let labels = pods
-        .iter()
-        .map(|it| it.labels().get("app.kubernetes.io/version"));
-    Ok(sorted_unique(
-        labels.map(|it| it.map_or("unknown", String::as_str).to_owned()),
-    ))
+    let labels = pods.iter().map(|it| it.labels().get("app.kubernetes.io/version"));
+    Ok(sorted_unique(labels.map(|it| it.map_or("unknown", String::as_str).to_owned())))
 }

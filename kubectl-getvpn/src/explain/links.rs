@@ -18,10 +18,7 @@ pub(crate) fn explain_packet_over_link(
         ends.iter().find_map(|(local, address)| {
             let link = link::find_by_address(group, *address)?;
             let verdict = describe_verdict(local, GroupKey::from_group(group), link);
-            Some(format!(
-                "{address} is in site `{}`. {verdict}",
-                link.link.name
-            ))
+            Some(format!("{address} is in site `{}`. {verdict}", link.link.name))
         })
     })
 }
@@ -43,10 +40,7 @@ fn describe_verdict(local: &PacketEndpoint, group: GroupKey<'_>, link: &LinkStat
     }
     let mut verdict = "The link's group key encrypts the packet. It is lost unless that address is a member there".to_owned();
     for flow in &member.spec.bypass {
-        verdict += &format!(
-            ". It is unencrypted if it matches flow `{}` in `bypass`",
-            flow.name
-        );
+        verdict += &format!(". It is unencrypted if it matches flow `{}` in `bypass`", flow.name);
     }
     if link.reason != REASON_ESTABLISHED {
         verdict += &format!(". The link is not established: {}", link.message);

@@ -23,9 +23,7 @@ pub(crate) struct PacketEndpoint {
 
 impl PacketEndpoint {
     fn is_in_group(&self, group: GroupKey<'_>) -> bool {
-        self.groups
-            .iter()
-            .any(|(member, _)| GroupKey::from_member(member) == group)
+        self.groups.iter().any(|(member, _)| GroupKey::from_member(member) == group)
     }
 
     /// Returns the policies of this endpoint's groups, as they apply to traffic with `peer`.
@@ -38,14 +36,8 @@ impl PacketEndpoint {
         for (member, policy) in &mut groups {
             let is_shared = peer.is_in_group(GroupKey::from_member(member));
             for association in &mut policy.security_associations {
-                association
-                    .rules
-                    .retain(|it| is_shared || !it.is_between_members());
-                for rule in association
-                    .rules
-                    .iter_mut()
-                    .filter(|it| it.is_between_members())
-                {
+                association.rules.retain(|it| is_shared || !it.is_between_members());
+                for rule in association.rules.iter_mut().filter(|it| it.is_between_members()) {
                     let any = ALL_NETWORKS[usize::from(rule.source.addr().is_ipv6())];
                     (rule.source, rule.destination) = (any, any);
                 }
@@ -73,19 +65,14 @@ impl PacketEndpoint {
                     self.name, peer.name
                 ));
             }
-            if member
-                .migration()
-                .is_some_and(|it| it.step == MigrationStep::InboundOnly)
-            {
+            if member.migration().is_some_and(|it| it.step == MigrationStep::InboundOnly) {
                 warnings.push(format!(
                     "The packet is still sent unencrypted, because {} is at migration step InboundOnly",
                     self.name
                 ));
             }
-            let ready = member
-                .status
-                .as_ref()
-                .and_then(|it| find_condition(&it.conditions, "Ready"));
+            let ready =
+                member.status.as_ref().and_then(|it| find_condition(&it.conditions, "Ready"));
             if let Some(ready) = ready.filter(|it| serde_json::json!(it.status) == "False") {
                 warnings.push(format!(
                     "The GroupMember of {} is not ready: {}",
@@ -121,17 +108,12 @@ pub(crate) fn explain_packet_between(
     query: &PacketQuery,
 ) -> String {
     let groups = sender.resolve_policies_for_peer(receiver);
-    let (members, policies): (Vec<_>, Vec<_>) = groups
-        .iter()
-        .map(|(member, policy)| (member, policy))
-        .unzip();
+    let (members, policies): (Vec<_>, Vec<_>) =
+        groups.iter().map(|(member, policy)| (member, policy)).unzip();
     let mut sentences = vec![if sender.is_unknown {
         describe_unknown_sender(sender, receiver, query)
     } else if groups.is_empty() {
-        format!(
-            "{} is not a member pod, so it goes unencrypted",
-            sender.name
-        )
+        format!("{} is not a member pod, so it goes unencrypted", sender.name)
     } else {
         describe_packet_verdict(&policies, &members, query)
     }];

@@ -21,13 +21,8 @@ pub(crate) fn parse_protocol(text: &str) -> Result<u8, String> {
 }
 
 fn protocol_name(protocol: u8) -> String {
-    let named = Protocol::NAMES
-        .iter()
-        .find(|(_, number)| *number == protocol);
-    named.map_or_else(
-        || format!("protocol {protocol}"),
-        |(name, _)| (*name).to_owned(),
-    )
+    let named = Protocol::NAMES.iter().find(|(_, number)| *number == protocol);
+    named.map_or_else(|| format!("protocol {protocol}"), |(name, _)| (*name).to_owned())
 }
 
 /// The packet that the `explain` command looks up in the policy.
@@ -78,9 +73,7 @@ impl PacketQuery {
     /// or unspecified, and one of its ports must be in `ports`.
     pub(super) fn may_be_registration_or_rekey(&self, ports: [u16; 2]) -> bool {
         self.protocol.is_none_or(|protocol| protocol == UDP)
-            && self
-                .ports
-                .is_some_and(|(from, to)| ports.contains(&from) || ports.contains(&to))
+            && self.ports.is_some_and(|(from, to)| ports.contains(&from) || ports.contains(&to))
     }
 
     pub(super) fn match_rule(&self, rule: &Rule) -> RuleMatch {
@@ -97,25 +90,16 @@ impl PacketQuery {
             _ => {}
         }
         let (from, to) = self.ports.unzip();
-        let sides = [
-            ("source", &rule.source_ports, from),
-            ("destination", &rule.destination_ports, to),
-        ];
+        let sides =
+            [("source", &rule.source_ports, from), ("destination", &rule.destination_ports, to)];
         for (side, ranges, port) in sides {
             if ranges.is_empty() {
                 continue;
             }
-            if self
-                .protocol
-                .is_some_and(|actual| !PROTOCOLS_WITH_PORTS.contains(&actual))
-            {
+            if self.protocol.is_some_and(|actual| !PROTOCOLS_WITH_PORTS.contains(&actual)) {
                 return RuleMatch::No;
             }
-            let within = |port| {
-                ranges
-                    .iter()
-                    .any(|&(low, high)| (low..=high).contains(&port))
-            };
+            let within = |port| ranges.iter().any(|&(low, high)| (low..=high).contains(&port));
             match port {
                 Some(port) if within(port) => {}
                 Some(_) => return RuleMatch::No,

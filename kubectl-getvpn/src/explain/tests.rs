@@ -48,20 +48,13 @@ fn unspecified_packet_fields_become_conditions() {
         explain_yaml(&plain, None, None),
         "wan: rule `web` of `wan` leaves it unencrypted if it is TCP and its destination port is 443; otherwise rule `web.mirror` of `wan` leaves it unencrypted if it is TCP and its source port is 443; otherwise rule `all` of `wan` encrypts it"
     );
-    assert_eq!(
-        explain_yaml(&plain, Some("udp"), None),
-        "wan: rule `all` of `wan` encrypts it"
-    );
+    assert_eq!(explain_yaml(&plain, Some("udp"), None), "wan: rule `all` of `wan` encrypts it");
     assert_eq!(
         explain_yaml(&plain, Some("tcp"), Some((50_000, 443))),
         "wan: rule `web` of `wan` leaves it unencrypted"
     );
     assert_eq!(parse_protocol("6"), Ok(6));
-    assert!(
-        parse_protocol("tpc")
-            .expect_err("unknown")
-            .contains("TCP, UDP")
-    );
+    assert!(parse_protocol("tpc").expect_err("unknown").contains("TCP, UDP"));
 }
 
 #[test]
@@ -79,20 +72,14 @@ fn reports_plaintext_exceptions_to_permit_rules() {
     );
     assert!(udp("", "  direction: InboundOnly\n").ends_with("it is sent unencrypted"));
     let bypass = "  bypass: [{ name: nfs, protocol: UDP, destinationPorts: [\"2049\"] }]\n";
-    assert_eq!(
-        udp("", bypass),
-        "wan: flow `nfs` in `bypass` of `edge` leaves it unencrypted"
-    );
+    assert_eq!(udp("", bypass), "wan: flow `nfs` in `bypass` of `edge` leaves it unencrypted");
     let pods = "  bypassPods: [{ name: nfs, podSelector: { matchLabels: { app: nfs } }, protocol: UDP, destinationPorts: [\"2049\"] }]\n";
     assert_eq!(
         udp("", pods),
         "wan: flow `nfs` in `bypassPods` of `edge` leaves it unencrypted if it goes to one of the pods that the flow names; otherwise rule `all` of `wan` encrypts it"
     );
     let registration = explain_yaml(&manifests("", ""), Some("UDP"), Some((848, 848)));
-    assert!(
-        registration.contains("unless it is a registration or a rekey"),
-        "{registration}"
-    );
+    assert!(registration.contains("unless it is a registration or a rekey"), "{registration}");
 }
 
 #[test]
@@ -100,10 +87,7 @@ fn members_with_different_results_are_listed_separately() {
     let other = "---\napiVersion: getvpn.dev/v1alpha1\nkind: GroupMember\nmetadata: { name: old }\nspec:\n  groupRef: { name: wan }\n  direction: InboundOnly\n";
     let output = explain_yaml(&(manifests("", "") + other), Some("UDP"), None);
     let lines: Vec<&str> = output.lines().collect();
-    assert_eq!(
-        lines[0],
-        "wan, sent by `edge`: rule `all` of `wan` encrypts it"
-    );
+    assert_eq!(lines[0], "wan, sent by `edge`: rule `all` of `wan` encrypts it");
     assert!(
         lines[1].starts_with("wan, sent by `old`: rule `all` of `wan` encrypts it, but"),
         "{output}"
@@ -128,17 +112,9 @@ fn member_of_two_groups_uses_first_matching_rule() {
             "voice and data: rule `everything` of `data-everything` encrypts it",
         ]
     );
-    let mixed = PacketQuery {
-        destination: "fd00::1".parse().expect("an address"),
-        ..query
-    };
-    let error = explain(&resources, &mixed)
-        .expect_err("no such packet")
-        .to_string();
-    assert!(
-        error.contains("cannot send a packet from 10.1.1.2 to fd00::1"),
-        "{error}"
-    );
+    let mixed = PacketQuery { destination: "fd00::1".parse().expect("an address"), ..query };
+    let error = explain(&resources, &mixed).expect_err("no such packet").to_string();
+    assert!(error.contains("cannot send a packet from 10.1.1.2 to fd00::1"), "{error}");
 }
 
 #[test]
@@ -162,11 +138,7 @@ fn pod_to_pod_explanation_uses_groups_of_both_endpoints() {
         let mut member = resources.members[0].clone();
         member.spec.group_ref.namespace = Some(namespace.to_owned());
         let groups = vec![(member, resources.build_policy("wan").expect("a policy"))];
-        PacketEndpoint {
-            name: name.to_owned(),
-            groups,
-            is_unknown: false,
-        }
+        PacketEndpoint { name: name.to_owned(), groups, is_unknown: false }
     };
     let query = PacketQuery {
         source: [10, 1, 1, 2].into(),
@@ -174,17 +146,11 @@ fn pod_to_pod_explanation_uses_groups_of_both_endpoints() {
         protocol: Some(17),
         ports: None,
     };
-    let outsider = PacketEndpoint {
-        name: "ingress".to_owned(),
-        groups: Vec::new(),
-        is_unknown: false,
-    };
+    let outsider =
+        PacketEndpoint { name: "ingress".to_owned(), groups: Vec::new(), is_unknown: false };
     let [web, db, other] = [("web", "a"), ("db", "a"), ("other", "b")]
         .map(|(name, namespace)| end(name, namespace, "Permit, between: Members"));
-    assert_eq!(
-        explain_packet_between(&web, &db, &query),
-        "rule `all` of `wan` encrypts it"
-    );
+    assert_eq!(explain_packet_between(&web, &db, &query), "rule `all` of `wan` encrypts it");
     for receiver in [&other, &outsider] {
         assert_eq!(
             explain_packet_between(&web, receiver, &query),
@@ -197,20 +163,11 @@ fn pod_to_pod_explanation_uses_groups_of_both_endpoints() {
     );
 
     let (web, other) = (end("web", "a", ""), end("other", "b", ""));
-    let vm = PacketEndpoint {
-        is_unknown: true,
-        ..outsider.clone()
-    };
+    let vm = PacketEndpoint { is_unknown: true, ..outsider.clone() };
     let text = explain_packet_between(&vm, &web, &query);
-    assert!(
-        text.contains("gm.yaml, or behind one: rule `all` of `wan` encrypts it"),
-        "{text}"
-    );
+    assert!(text.contains("gm.yaml, or behind one: rule `all` of `wan` encrypts it"), "{text}");
     for (sender, receiver) in [(&web, &other), (&web, &outsider), (&outsider, &web)] {
         let text = explain_packet_between(sender, receiver, &query);
-        assert!(
-            text.contains("Group a/wan of web requires encryption"),
-            "{text}"
-        );
+        assert!(text.contains("Group a/wan of web requires encryption"), "{text}");
     }
 }

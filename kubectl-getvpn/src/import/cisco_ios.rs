@@ -85,9 +85,7 @@ impl ImportOutput {
         let validation =
             namespace::validate_resources(&all.groups, &all.security_associations, &all.members);
         let groups = validation.groups.iter();
-        groups
-            .filter_map(|result| policy::build(result.outcome.as_ref().ok()?).ok())
-            .collect()
+        groups.filter_map(|result| policy::build(result.outcome.as_ref().ok()?).ok()).collect()
     }
 
     /// Returns whether the input contained no GET VPN configuration.
@@ -103,10 +101,7 @@ pub fn convert(sources: &[IosConfigFile<'_>]) -> ImportOutput {
     let mut notes = note::ImportNotes::default();
     let devices = device_parser::parse_devices(sources, false, &mut notes);
     let objects = convert::build_custom_resources(&devices, &mut notes);
-    let mut import = ImportOutput {
-        objects,
-        notes: notes.finish(),
-    };
+    let mut import = ImportOutput { objects, notes: notes.finish() };
     import.notes.extend(convert::validate_output(&import));
     import
 }
@@ -127,10 +122,7 @@ pub fn convert_for_router_migration(
     if !notes.blockers.is_empty() {
         return Err(notes.blockers);
     }
-    let mut import = ImportOutput {
-        objects,
-        notes: notes.finish(),
-    };
+    let mut import = ImportOutput { objects, notes: notes.finish() };
     let (rejections, warnings): (Vec<ImportNote>, Vec<ImportNote>) =
         convert::validate_output(&import)
             .into_iter()

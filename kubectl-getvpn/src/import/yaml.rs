@@ -110,9 +110,7 @@ impl From<String> for YamlNode {
 fn quote_if_needed(text: &str) -> String {
     let prefix = text.contains('/') && text.starts_with(|c: char| c.is_ascii_digit());
     let plain = (prefix || text.starts_with(|c: char| c.is_ascii_alphabetic()))
-        && text
-            .chars()
-            .all(|c| c.is_ascii_alphanumeric() || "-_./".contains(c))
+        && text.chars().all(|c| c.is_ascii_alphanumeric() || "-_./".contains(c))
         && !["null", "true", "false", "yes", "no", "on", "off", "y", "n"]
             .contains(&text.to_ascii_lowercase().as_str());
     if plain {
@@ -129,10 +127,7 @@ fn quote_if_needed(text: &str) -> String {
 /// Makes `text` safe for a YAML comment. An ellipsis becomes `...`, and any other character outside
 /// printable ASCII becomes `?`.
 pub(crate) fn to_printable_ascii(text: &str) -> String {
-    text.replace('…', "...")
-        .chars()
-        .map(|c| if matches!(c, ' '..='~') { c } else { '?' })
-        .collect()
+    text.replace('…', "...").chars().map(|c| if matches!(c, ' '..='~') { c } else { '?' }).collect()
 }
 
 /// Writes a YAML mapping. If `inline` is set, the first field is not indented, so that it can
@@ -212,9 +207,6 @@ mod tests {
                       "rules": [{ "name": "a", "ports": ["22"] }], "none": [] }
         });
         assert_eq!(parsed, expected, "{text}");
-        assert!(
-            text.contains("    # from line 3\n    # and line 4\n    - name: a\n"),
-            "{text}"
-        );
+        assert!(text.contains("    # from line 3\n    # and line 4\n    - name: a\n"), "{text}");
     }
 }

@@ -51,20 +51,11 @@ impl Label {
             _ => it,
         });
         let chars = text.iter().map(|it| it.chars().count()).max().unwrap_or(0);
-        Self {
-            text,
-            width: (chars as f64 * CHAR_WIDTH + padding).round(),
-            x: 0.0,
-            y: 0.0,
-        }
+        Self { text, width: (chars as f64 * CHAR_WIDTH + padding).round(), x: 0.0, y: 0.0 }
     }
 
     fn at(self, x: Option<f64>, y: Option<f64>) -> Option<Self> {
-        Some(Self {
-            x: x?.round(),
-            y: y?.round(),
-            ..self
-        })
+        Some(Self { x: x?.round(), y: y?.round(), ..self })
     }
 }
 
@@ -92,45 +83,25 @@ impl Line {
             format!("{:.0} {:.0}", last.x, last.y),
             (last.y - before.y).atan2(last.x - before.x).to_degrees(),
         );
-        let path = format!(
-            "M{:.0} {:.0}{}L{end}",
-            first.x,
-            first.y,
-            String::from_iter(curves)
-        );
-        Some(Self {
-            class,
-            label,
-            path,
-            arrow: format!("translate({end}) rotate({angle:.0})"),
-        })
+        let path = format!("M{:.0} {:.0}{}L{end}", first.x, first.y, String::from_iter(curves));
+        Some(Self { class, label, path, arrow: format!("translate({end}) rotate({angle:.0})") })
     }
 }
 
 /// Returns one graph of all workloads if it fits. Otherwise, returns a graph of the namespaces, and
 /// one for each namespace.
 pub(super) fn draw_all(traffic: &Traffic) -> (Option<Figure>, Vec<Figure>) {
-    let edges = traffic
-        .edges
-        .iter()
-        .filter(|it| !it.exceptions.iter().any(|it| is_preset_label(it)));
+    let edges =
+        traffic.edges.iter().filter(|it| !it.exceptions.iter().any(|it| is_preset_label(it)));
     let links = build_links(edges.clone(), Party::clone);
     let whole = draw("Workloads", &links, &traffic.members);
-    let namespaces = sorted_unique(
-        traffic
-            .members
-            .iter()
-            .map(|it| &it.namespace)
-            .filter(|it| !it.is_empty()),
-    );
+    let namespaces =
+        sorted_unique(traffic.members.iter().map(|it| &it.namespace).filter(|it| !it.is_empty()));
     if namespaces.len() < 2 || whole.as_ref().map_or(0, |it| it.lines.len()) == links.len() {
         return (whole, Vec::new());
     }
     let group = |party: &Party| match party.kind {
-        PeerKind::Address => Party {
-            name: "addresses".to_owned(),
-            ..party.clone()
-        },
+        PeerKind::Address => Party { name: "addresses".to_owned(), ..party.clone() },
         _ if party.namespace.is_empty() => party.clone(),
         _ => Party {
             kind: PeerKind::Workload,
@@ -141,23 +112,12 @@ pub(super) fn draw_all(traffic: &Traffic) -> (Option<Figure>, Vec<Figure>) {
     let mut between = build_links(edges, group);
     between.retain(|it| it.ends[0] != it.ends[1] || it.class != Class::Encrypted);
     let details = namespaces.into_iter().filter_map(|namespace| {
-        let own = links
-            .iter()
-            .filter(|link| link.ends.iter().any(|it| it.namespace == *namespace));
-        draw(
-            &format!("Namespace {namespace}"),
-            &Vec::from_iter(own.cloned()),
-            &traffic.members,
-        )
+        let own = links.iter().filter(|link| link.ends.iter().any(|it| it.namespace == *namespace));
+        draw(&format!("Namespace {namespace}"), &Vec::from_iter(own.cloned()), &traffic.members)
     });
     let title = "Namespaces, whose workloads are at the end of the report";
     (
-        draw(
-            title,
-            &between,
-            &traffic.members.iter().map(group).collect(),
-        )
-        .or(whole),
+        draw(title, &between, &traffic.members.iter().map(group).collect()).or(whole),
         details.collect(),
     )
 }
@@ -185,10 +145,7 @@ fn lay_out(links: &[Link], members: &BTreeSet<Party>, rankdir: RankDir) -> Optio
         |it: &Link| Label::new([it.class.word().to_owned(), format_bytes(it.bytes)], 6.0);
     let (ids, mut graph) = (
         identify_parties(links),
-        Graph::with_options(GraphOptions {
-            multigraph: true,
-            ..GraphOptions::default()
-        }),
+        Graph::with_options(GraphOptions { multigraph: true, ..GraphOptions::default() }),
     );
     for (party, id) in &ids {
         graph.set_node(
@@ -200,12 +157,7 @@ fn lay_out(links: &[Link], members: &BTreeSet<Party>, rankdir: RankDir) -> Optio
             }),
         );
     }
-    for link @ Link {
-        ends: [from, to],
-        class,
-        ..
-    } in links
-    {
+    for link @ Link { ends: [from, to], class, .. } in links {
         let label = EdgeLabel {
             width: link_label(link).width,
             height: 30.0,
@@ -229,43 +181,16 @@ fn lay_out(links: &[Link], members: &BTreeSet<Party>, rankdir: RankDir) -> Optio
     let (mut nodes, mut lines, mut corners) = (Vec::new(), Vec::new(), Vec::new());
     for (party, id) in &ids {
         let placed = graph.node(id)?;
-        nodes.push((
-            node_label(party).at(placed.x, placed.y)?,
-            members.contains(party),
-        ));
+        nodes.push((node_label(party).at(placed.x, placed.y)?, members.contains(party)));
     }
-    for link @ Link {
-        ends: [from, to],
-        class,
-        ..
-    } in links
-    {
+    for link @ Link { ends: [from, to], class, .. } in links {
         let placed = graph.edge(&ids[from], &ids[to], Some(class.word()))?;
         corners.extend(placed.points.iter().map(|it| [it.x, it.y]));
-        lines.push(Line::new(
-            *class,
-            link_label(link).at(placed.x, placed.y)?,
-            &placed.points,
-        )?);
+        lines.push(Line::new(*class, link_label(link).at(placed.x, placed.y)?, &placed.points)?);
     }
-    let labels = nodes
-        .iter()
-        .map(|it| &it.0)
-        .chain(lines.iter().map(|it| &it.label));
+    let labels = nodes.iter().map(|it| &it.0).chain(lines.iter().map(|it| &it.label));
     corners.extend(labels.map(|it| [it.x + it.width / 2.0, it.y + 22.0]));
-    let [width, height] = [0, 1].map(|axis| {
-        corners
-            .iter()
-            .map(|it| it[axis])
-            .fold(0.0, f64::max)
-            .round()
-            + MARGIN
-    });
-    Some(Figure {
-        caption: String::new(),
-        width,
-        height,
-        nodes,
-        lines,
-    })
+    let [width, height] =
+        [0, 1].map(|axis| corners.iter().map(|it| it[axis]).fold(0.0, f64::max).round() + MARGIN);
+    Some(Figure { caption: String::new(), width, height, nodes, lines })
 }

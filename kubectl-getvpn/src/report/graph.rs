@@ -71,16 +71,11 @@ pub(super) fn build_links<'a>(
             Verdict::Dropped => Class::Dropped,
             Verdict::Encrypted => Class::Encrypted,
         };
-        let sum = sums
-            .entry(([&edge.client, &edge.server].map(&group), class))
-            .or_default();
+        let sum = sums.entry(([&edge.client, &edge.server].map(&group), class)).or_default();
         *sum = edge.bytes.saturating_add(*sum);
     }
     let mut links =
-        Vec::from_iter(
-            sums.into_iter()
-                .map(|((ends, class), bytes)| Link { ends, class, bytes }),
-        );
+        Vec::from_iter(sums.into_iter().map(|((ends, class), bytes)| Link { ends, class, bytes }));
     links.sort_by_key(|it| (it.class, Reverse(it.bytes)));
     links
 }
@@ -94,46 +89,25 @@ pub(super) fn identify_parties(links: &[Link]) -> BTreeMap<&Party, String> {
 }
 
 pub(crate) fn to_dot(traffic: &Traffic) -> String {
-    let escape = |text: String| {
-        text.replace('\\', "\\\\")
-            .replace('&', "&amp;")
-            .replace('"', "&quot;")
-    };
+    let escape =
+        |text: String| text.replace('\\', "\\\\").replace('&', "&amp;").replace('"', "&quot;");
     let links = build_links(&traffic.edges, Party::clone);
     let (ids, mut text) = (
         identify_parties(&links),
-        format!(
-            "digraph edges {{\n  rankdir=LR; label=\"{}\";\n",
-            traffic.judgement.headline()
-        ),
+        format!("digraph edges {{\n  rankdir=LR; label=\"{}\";\n", traffic.judgement.headline()),
     );
     for (party, id) in &ids {
-        let style = if traffic.members.contains(party) {
-            "solid"
-        } else {
-            "dashed,rounded"
-        };
+        let style = if traffic.members.contains(party) { "solid" } else { "dashed,rounded" };
         let _ = writeln!(
             text,
             "  {id} [shape=box, style=\"{style}\", label=\"{}\"];",
             escape(party.to_string())
         );
     }
-    for Link {
-        ends: [from, to],
-        class,
-        bytes,
-    } in &links
-    {
-        let style = if *class == Class::Encrypted {
-            "solid"
-        } else {
-            "dashed"
-        };
-        let (label, colour) = (
-            format!("{} {}", class.word(), format_bytes(*bytes)),
-            class.colour(),
-        );
+    for Link { ends: [from, to], class, bytes } in &links {
+        let style = if *class == Class::Encrypted { "solid" } else { "dashed" };
+        let (label, colour) =
+            (format!("{} {}", class.word(), format_bytes(*bytes)), class.colour());
         let _ = writeln!(
             text,
             "  {} -> {} [label=\"{label}\", style={style}, color=\"{colour}\"];",
@@ -154,34 +128,18 @@ pub(crate) fn to_mermaid(traffic: &Traffic) -> String {
     let links = build_links(&traffic.edges, Party::clone);
     let (ids, mut text) = (
         identify_parties(&links),
-        format!(
-            "---\ntitle: \"{}\"\n---\nflowchart LR\n",
-            traffic.judgement.headline()
-        ),
+        format!("---\ntitle: \"{}\"\n---\nflowchart LR\n", traffic.judgement.headline()),
     );
     for (party, id) in &ids {
-        let (open, close) = if traffic.members.contains(party) {
-            ("[", "]")
-        } else {
-            ("([", "])")
-        };
+        let (open, close) = if traffic.members.contains(party) { ("[", "]") } else { ("([", "])") };
         let _ = writeln!(
             text,
             "  {id}{open}\"{}\"{close}",
             String::from_iter(party.to_string().chars().map(escape))
         );
     }
-    for Link {
-        ends: [from, to],
-        class,
-        bytes,
-    } in &links
-    {
-        let arrow = if *class == Class::Encrypted {
-            "-->"
-        } else {
-            "-.->"
-        };
+    for Link { ends: [from, to], class, bytes } in &links {
+        let arrow = if *class == Class::Encrypted { "-->" } else { "-.->" };
         let _ = writeln!(
             text,
             "  {} {arrow}|\"{} {}\"| {}",

@@ -103,32 +103,15 @@ fn namespace_of(series: &Series) -> String {
 
 fn format_duration(seconds: i64) -> String {
     let minutes = seconds / 60;
-    let parts = [
-        (minutes / 1440, "d"),
-        (minutes / 60 % 24, "h"),
-        (minutes % 60, "m"),
-    ];
+    let parts = [(minutes / 1440, "d"), (minutes / 60 % 24, "h"), (minutes % 60, "m")];
     let parts = parts.into_iter().filter(|(count, _)| *count > 0);
     let text = String::from_iter(parts.map(|(count, unit)| format!("{count}{unit}")));
-    if text.is_empty() {
-        "-".to_owned()
-    } else {
-        text
-    }
+    if text.is_empty() { "-".to_owned() } else { text }
 }
 
 impl History {
-    pub(crate) const COLUMNS: [&str; 9] = [
-        "namespace",
-        "verdict",
-        "yes",
-        "no",
-        "unknown",
-        "gap",
-        "idle",
-        "border",
-        "missing",
-    ];
+    pub(crate) const COLUMNS: [&str; 9] =
+        ["namespace", "verdict", "yes", "no", "unknown", "gap", "idle", "border", "missing"];
 
     /// Reads the series that have the `labels`. The `expected` namespaces are listed even if they
     /// have none.
@@ -153,14 +136,9 @@ impl History {
         for from in (start..end).step_by(QUERY_SECONDS as usize) {
             let range = [from + STEP_SECONDS, end.min(from + QUERY_SECONDS)];
             let mut worst = BTreeMap::<_, BTreeMap<i64, State>>::new();
-            for series in prometheus
-                .query_range(&verdicts, range, STEP_SECONDS)
-                .await?
-            {
+            for series in prometheus.query_range(&verdicts, range, STEP_SECONDS).await? {
                 let label = series.metric.get("verdict").map(String::as_str);
-                let state = State::ALL
-                    .into_iter()
-                    .find(|state| Some(state.as_str()) == label);
+                let state = State::ALL.into_iter().find(|state| Some(state.as_str()) == label);
                 let state = state.unwrap_or(State::Unknown);
                 let steps = worst.entry(namespace_of(&series)).or_default();
                 for (time, _) in series.values {
@@ -196,18 +174,11 @@ impl History {
             timeline.border_bytes = border.get(name).copied().unwrap_or(0);
             timeline.most_missing = missing.get(name).copied().unwrap_or(0);
         }
-        Ok(Self {
-            start,
-            end,
-            namespaces,
-        })
+        Ok(Self { start, end, namespaces })
     }
 
     fn states(&self) -> impl Iterator<Item = State> {
-        let spans = self
-            .namespaces
-            .values()
-            .flat_map(|timeline| &timeline.spans);
+        let spans = self.namespaces.values().flat_map(|timeline| &timeline.spans);
         spans.map(|span| span.state)
     }
 

@@ -31,12 +31,7 @@ pub(crate) async fn list_associations(
 ) -> Result<Vec<SecurityAssociation>, ClusterError> {
     let mut all: Vec<SecurityAssociation> =
         connection.list(None, "list SecurityAssociations").await?;
-    all.retain(|it| {
-        it.status
-            .iter()
-            .flat_map(|it| &it.accepted_by)
-            .any(|it| it.group == group)
-    });
+    all.retain(|it| it.status.iter().flat_map(|it| &it.accepted_by).any(|it| it.group == group));
     Ok(all)
 }
 
@@ -75,10 +70,7 @@ pub(super) async fn fetch(connection: &Connection, members: &[GroupMember]) -> V
     let pods = connection.list::<Pod>(None, "list pods").await;
     let (mut exceptions, mut key_sections) =
         (list_member_exceptions(members), keys::Sections::new());
-    let mut programs = vec![(
-        "kubectl-getvpn".to_owned(),
-        runtime::version::number().to_owned(),
-    )];
+    let mut programs = vec![("kubectl-getvpn".to_owned(), runtime::version::number().to_owned())];
     programs.extend(pods.iter().flatten().filter_map(describe_image));
     for key in sorted_unique(members.iter().map(GroupKey::from_member)) {
         let connection = connection.with_namespace(key.namespace);
@@ -118,16 +110,10 @@ pub(super) async fn fetch(connection: &Connection, members: &[GroupMember]) -> V
                 json!([entry.namespace, name, entry.reason, start, end])
             }));
         }
-        algorithms
-            .rows
-            .extend(list_algorithms(&group, &associations));
+        algorithms.rows.extend(list_algorithms(&group, &associations));
         for association in &associations {
             let place = format!("SecurityAssociation {}", namespaced_name(association));
-            let denied = association
-                .spec
-                .rules
-                .iter()
-                .filter(|it| it.action == Action::Deny);
+            let denied = association.spec.rules.iter().filter(|it| it.action == Action::Deny);
             exceptions.rows.extend(denied.map(|it| {
                 json!([
                     deny_rule_label(&association.name_any(), &it.name),
@@ -143,9 +129,7 @@ pub(super) async fn fetch(connection: &Connection, members: &[GroupMember]) -> V
             array_items(&status["keyServers"]["peers"])
                 .map(|it| (format!("key servers of {key}"), format_cell(it, "/version"))),
         );
-        let own = members
-            .iter()
-            .filter(|member| GroupKey::from_member(member) == key);
+        let own = members.iter().filter(|member| GroupKey::from_member(member) == key);
         let mut reported = Vec::from_iter(own.flat_map(list_member_versions));
         // Only key servers know the members that send no counts, and they know no version.
         if reported.is_empty() {
@@ -157,10 +141,8 @@ pub(super) async fn fetch(connection: &Connection, members: &[GroupMember]) -> V
         programs.extend((reported.into_iter()).map(|version| (program.clone(), version)));
     }
     programs.sort();
-    versions.rows = programs
-        .chunk_by(PartialEq::eq)
-        .map(|it| json!([it[0].0, it[0].1, it.len()]))
-        .collect();
+    versions.rows =
+        programs.chunk_by(PartialEq::eq).map(|it| json!([it[0].0, it[0].1, it.len()])).collect();
     vec![
         list_namespaces(members, pods),
         enforcement,
@@ -224,10 +206,7 @@ fn list_namespaces(members: &[GroupMember], pods: Result<Vec<Pod>, ClusterError>
         columns,
         "A namespace is covered if all its pods except key servers are members. Members accept only encrypted traffic from each other at the step Bidirectional.",
     );
-    let (pods, mut namespaces) = (
-        section.accept(pods),
-        BTreeMap::<_, ([usize; 2], Vec<_>)>::new(),
-    );
+    let (pods, mut namespaces) = (section.accept(pods), BTreeMap::<_, ([usize; 2], Vec<_>)>::new());
     let is_application = |pod: &&Pod| {
         let role = labels::get(&pod.metadata, labels::ROLE_LABEL);
         !is_finished(pod) && role != Some(labels::ROLE_KEY_SERVER)
@@ -236,11 +215,7 @@ fn list_namespaces(members: &[GroupMember], pods: Result<Vec<Pod>, ClusterError>
         namespaces.entry(pod.namespace()).or_default().0[usize::from(runs_member(pod))] += 1;
     }
     for member in members {
-        namespaces
-            .entry(member.namespace())
-            .or_default()
-            .1
-            .push(member);
+        namespaces.entry(member.namespace()).or_default().1.push(member);
     }
     for (name, ([others, joined], members)) in namespaces {
         let coverage = match (joined, others) {
@@ -255,19 +230,10 @@ fn list_namespaces(members: &[GroupMember], pods: Result<Vec<Pod>, ClusterError>
             .filter_map(|member| current_status(member, now()))
             .map(|it| i64::from(it.reporting))
             .sum();
-        let groups = sorted_unique(
-            members
-                .iter()
-                .map(|it| GroupKey::from_member(it).to_string()),
-        );
-        let step = members
-            .iter()
-            .filter_map(|it| Some(it.migration()?.step))
-            .min();
+        let groups = sorted_unique(members.iter().map(|it| GroupKey::from_member(it).to_string()));
+        let step = members.iter().filter_map(|it| Some(it.migration()?.step)).min();
         let [joined, others] = [joined, others].map(|it| pods.is_some().then_some(it));
-        section.rows.push(json!([
-            name, coverage, joined, others, reporting, groups, step
-        ]));
+        section.rows.push(json!([name, coverage, joined, others, reporting, groups, step]));
     }
     section
 }
@@ -276,28 +242,15 @@ fn list_member_exceptions(members: &[GroupMember]) -> Section {
     let mut places = BTreeMap::<_, Vec<_>>::new();
     for member in members {
         let mut add = |field, label, matches| {
-            places
-                .entry((field, label, matches))
-                .or_default()
-                .push(namespaced_name(member))
+            places.entry((field, label, matches)).or_default().push(namespaced_name(member))
         };
-        let (spec, fail_closed) = (
-            &member.spec,
-            member.spec.fail_closed.clone().unwrap_or_default(),
-        );
+        let (spec, fail_closed) =
+            (&member.spec, member.spec.fail_closed.clone().unwrap_or_default());
         for it in &spec.bypass {
-            add(
-                "spec.bypass",
-                bypass_label("bypass", &it.name),
-                describe_fields(it),
-            );
+            add("spec.bypass", bypass_label("bypass", &it.name), describe_fields(it));
         }
         for it in &spec.bypass_pods {
-            add(
-                "spec.bypassPods",
-                bypass_label("bypassPods", &it.name),
-                describe_fields(it),
-            );
+            add("spec.bypassPods", bypass_label("bypassPods", &it.name), describe_fields(it));
         }
         for preset in fail_closed.presets {
             let matches = describe_preset(preset).to_owned();
@@ -311,21 +264,12 @@ fn list_member_exceptions(members: &[GroupMember]) -> Section {
             );
         }
         if spec.failure_mode == FailureMode::FailOpen {
-            add(
-                "spec.failureMode",
-                "FailOpen".to_owned(),
-                "without keys: all traffic".to_owned(),
-            );
+            add("spec.failureMode", "FailOpen".to_owned(), "without keys: all traffic".to_owned());
         }
     }
     let note = "The settings that let traffic pass unencrypted, whether or not it did. Presets apply by default.";
     let rows = places.into_iter().map(|((field, label, matches), names)| {
-        json!([
-            label,
-            matches,
-            field,
-            format!("GroupMember {}", names.join(", "))
-        ])
+        json!([label, matches, field, format!("GroupMember {}", names.join(", "))])
     });
     Section {
         rows: rows.collect(),
@@ -374,11 +318,7 @@ fn list_algorithms(group: &GetVpnGroup, associations: &[SecurityAssociation]) ->
             describe_fields(&it.spec.transform),
             describe_fields(&it.spec.anti_replay)
         );
-        rows.push(json!([
-            name,
-            format!("traffic of {}", it.name_any()),
-            algorithm
-        ]));
+        rows.push(json!([name, format!("traffic of {}", it.name_any()), algorithm]));
     }
     rows.extend(
         array_items(&spec["registration"]["proposals"])
@@ -389,15 +329,7 @@ fn list_algorithms(group: &GetVpnGroup, associations: &[SecurityAssociation]) ->
             .get("gdoi")
             .map(|it| json!([name, "GDOI (IKEv1)", describe_fields(it)])),
     );
-    rows.push(json!([
-        name,
-        "authentication",
-        spec["authentication"]["mode"]
-    ]));
-    rows.push(json!([
-        name,
-        "signature of rekeys",
-        spec["rekey"]["signature"]
-    ]));
+    rows.push(json!([name, "authentication", spec["authentication"]["mode"]]));
+    rows.push(json!([name, "signature of rekeys", spec["rekey"]["signature"]]));
     rows
 }

@@ -32,9 +32,8 @@ fn key_row(
     start: Option<i64>,
     end: Option<i64>,
 ) -> Value {
-    let age = start
-        .and_then(|it| u64::try_from(now() - it).ok())
-        .map(|it| format_duration(it * 1000));
+    let age =
+        start.and_then(|it| u64::try_from(now() - it).ok()).map(|it| format_duration(it * 1000));
     json!([group, kind, identifier, age, end.map(format_time)])
 }
 
@@ -72,10 +71,8 @@ impl Sections {
             ));
         }
         let response = async {
-            let (servers, group) = (
-                KeyServerClients::connect(connection, group).await?,
-                group.name_any(),
-            );
+            let (servers, group) =
+                (KeyServerClients::connect(connection, group).await?, group.name_any());
             servers
                 .request(async |it| Ok((it.group(&group).await?, it.evicted(&group).await?)))
                 .await
@@ -84,19 +81,14 @@ impl Sections {
         self.keys.accept(response.as_ref());
         if let Some((status, evicted)) = self.events.accept(response) {
             self.add_group_keys(&name, &status);
-            self.events.rows.extend(
-                evicted
-                    .iter()
-                    .map(|it| json!([name, null, "is evicted", it.identity])),
-            );
+            self.events
+                .rows
+                .extend(evicted.iter().map(|it| json!([name, null, "is evicted", it.identity])));
         }
-        self.add_certificates(connection, &name, &key_server_owner_group_name(group))
-            .await;
+        self.add_certificates(connection, &name, &key_server_owner_group_name(group)).await;
 
-        let about_group = ListParams::default().fields(&format!(
-            "involvedObject.uid={}",
-            group.uid().unwrap_or_default()
-        ));
+        let about_group = ListParams::default()
+            .fields(&format!("involvedObject.uid={}", group.uid().unwrap_or_default()));
         let events = list_valid::<Event>(connection.namespaced_api(), &about_group).await;
         for event in self
             .events
@@ -105,9 +97,7 @@ impl Sections {
             .flatten()
         {
             if event.reason.as_ref().is_some_and(|reason| {
-                ["Rekey", "SigningKey", "Evict"]
-                    .iter()
-                    .any(|it| reason.contains(it))
+                ["Rekey", "SigningKey", "Evict"].iter().any(|it| reason.contains(it))
             }) {
                 self.events.rows.push(json!([
                     name,
@@ -122,10 +112,8 @@ impl Sections {
     fn add_group_keys(&mut self, name: &str, status: &GroupStatus) {
         let after = |milliseconds: u64| Some(now().saturating_add_unsigned(milliseconds / 1000));
         for key in &status.traffic_keys {
-            let kind = format!(
-                "traffic key, {}",
-                format_cell(&to_json(&key.state), "").to_lowercase()
-            );
+            let kind =
+                format!("traffic key, {}", format_cell(&to_json(&key.state), "").to_lowercase());
             let identifier = format!(
                 "SPI {} of {}, IPv{}",
                 key.spi, key.security_association, key.address_family
@@ -161,16 +149,12 @@ impl Sections {
                 detail
             ]));
         }
-        self.events
-            .rows
-            .extend(status.next_rekey_ms.and_then(after).map(|it| {
-                json!([
-                    name,
-                    format_time(it),
-                    "next rekey",
-                    status.next_rekey_reason
-                ])
-            }));
+        self.events.rows.extend(
+            status
+                .next_rekey_ms
+                .and_then(after)
+                .map(|it| json!([name, format_time(it), "next rekey", status.next_rekey_reason])),
+        );
     }
 
     async fn add_certificates(&mut self, connection: &Connection, group: &str, owner: &str) {
@@ -184,11 +168,9 @@ impl Sections {
         .map(|it| it(owner))
         {
             let secret = connection.namespaced_api::<Secret>().get(&name).await;
-            let secret = self
-                .keys
-                .accept(secret.map_err(ClusterError::wrap_api_error(format!(
-                    "read the certificates in Secret {name}"
-                ))));
+            let secret = self.keys.accept(secret.map_err(ClusterError::wrap_api_error(format!(
+                "read the certificates in Secret {name}"
+            ))));
             let files = secret
                 .and_then(|it| it.data)
                 .into_iter()
@@ -201,17 +183,13 @@ impl Sections {
                     .map_while(Result::ok)
                     .filter(|it| seen.insert(it.contents.clone()))
                 {
-                    if let Some(it) = self.keys.accept(
-                        pem.parse_x509()
-                            .map_err(|error| format!("Secret {name}: {error}")),
-                    ) {
+                    if let Some(it) = self
+                        .keys
+                        .accept(pem.parse_x509().map_err(|error| format!("Secret {name}: {error}")))
+                    {
                         let [start, end] = [it.validity().not_before, it.validity().not_after]
                             .map(|it| Some(it.timestamp()));
-                        let kind = if it.is_ca() {
-                            "CA certificate"
-                        } else {
-                            "certificate"
-                        };
+                        let kind = if it.is_ca() { "CA certificate" } else { "certificate" };
                         self.keys.rows.push(key_row(
                             group,
                             kind,

@@ -32,19 +32,13 @@ pub(crate) struct Party {
 
 impl Party {
     fn new(kind: PeerKind, qualified_name: &str) -> Self {
-        let (namespace, name) = qualified_name
-            .split_once('/')
-            .unwrap_or(("", qualified_name));
+        let (namespace, name) = qualified_name.split_once('/').unwrap_or(("", qualified_name));
         let name = match kind {
             PeerKind::Node => "nodes",
             PeerKind::Overflow => "(overflow)",
             _ => name,
         };
-        Self {
-            kind,
-            namespace: to_single_line(namespace),
-            name: to_single_line(name),
-        }
+        Self { kind, namespace: to_single_line(namespace), name: to_single_line(name) }
     }
 
     /// Returns what precedes the name.
@@ -92,17 +86,9 @@ impl Conversation {
 
     fn new(own: Party, edge: &Edge) -> Self {
         let peer = Party::new(edge.peer_kind, &edge.peer);
-        let (client, server) = if edge.direction == FlowDirection::Outbound {
-            (own, peer)
-        } else {
-            (peer, own)
-        };
-        let Edge {
-            protocol_number,
-            port,
-            treatment,
-            ..
-        } = *edge;
+        let (client, server) =
+            if edge.direction == FlowDirection::Outbound { (own, peer) } else { (peer, own) };
+        let Edge { protocol_number, port, treatment, .. } = *edge;
         Self {
             client,
             server,
@@ -133,9 +119,7 @@ impl Conversation {
         }
         let mut ends = [&self.client, &self.server].into_iter();
         let outsider = ends.find(|party| !members.contains(party));
-        let Party {
-            kind, namespace, ..
-        } = outsider.unwrap_or(&self.client);
+        let Party { kind, namespace, .. } = outsider.unwrap_or(&self.client);
         let field = match kind {
             PeerKind::Workload => "bypassPods",
             _ => "bypass",
@@ -160,9 +144,9 @@ impl Conversation {
             format_bytes(self.bytes),
             self.verdict.as_str().to_owned(),
             match &self.drop_reason {
-                Some(label) => DropKind::find(label)
-                    .map_or(label.as_str(), |kind| kind.summary)
-                    .to_owned(),
+                Some(label) => {
+                    DropKind::find(label).map_or(label.as_str(), |kind| kind.summary).to_owned()
+                }
                 None if self.link_key => "link key".to_owned(),
                 None if self.pair_keys => "pair keys".to_owned(),
                 None => describe_reason(self.treatment, &self.exceptions),
@@ -256,19 +240,16 @@ impl Traffic {
         };
         let mut merged = BTreeMap::<Conversation, Sides>::new();
         for member in members {
-            traffic
-                .missing
-                .extend(describe_missing_data(member).map(|reason| MissingData {
-                    group_member: namespaced_name(member),
-                    reason,
-                }));
+            traffic.missing.extend(
+                describe_missing_data(member)
+                    .map(|reason| MissingData { group_member: namespaced_name(member), reason }),
+            );
             let Some(status) = current_status(member, now()) else {
                 continue;
             };
-            traffic.periods.push((
-                status.since_time.0.as_second(),
-                status.update_time.0.as_second(),
-            ));
+            traffic
+                .periods
+                .push((status.since_time.0.as_second(), status.update_time.0.as_second()));
             for edge in &status.edges {
                 let kind = match member.spec.host {
                     _ if edge.workload.is_empty() => PeerKind::Overflow,
@@ -277,15 +258,9 @@ impl Traffic {
                 };
                 let own = Party::new(
                     kind,
-                    &format!(
-                        "{}/{}",
-                        member.namespace().unwrap_or_default(),
-                        edge.workload
-                    ),
+                    &format!("{}/{}", member.namespace().unwrap_or_default(), edge.workload),
                 );
-                let sides = merged
-                    .entry(Conversation::new(own.clone(), edge))
-                    .or_default();
+                let sides = merged.entry(Conversation::new(own.clone(), edge)).or_default();
                 let side = &mut sides.bytes[usize::from(edge.direction == FlowDirection::Inbound)];
                 *side = side.saturating_add(edge.bytes);
                 sides.exceptions.extend(edge.exception.clone());
@@ -316,10 +291,7 @@ impl Traffic {
     }
 
     fn unexplained(&self) -> usize {
-        self.edges
-            .iter()
-            .filter(|it| it.treatment.is_unexplained())
-            .count()
+        self.edges.iter().filter(|it| it.treatment.is_unexplained()).count()
     }
 
     pub(crate) fn has_passed(&self) -> bool {
@@ -340,12 +312,8 @@ impl Traffic {
 
     pub(crate) fn describe_exclusions(&self) -> Option<String> {
         let exclusions = Vec::from_iter(self.judgement.exclusions.iter().map(String::as_str));
-        (!exclusions.is_empty()).then(|| {
-            format!(
-                "Out of scope, and not encrypted: {}.",
-                exclusions.join("; ")
-            )
-        })
+        (!exclusions.is_empty())
+            .then(|| format!("Out of scope, and not encrypted: {}.", exclusions.join("; ")))
     }
 
     /// Lists the conversations across the border, with the [`Self::BORDER_COLUMNS`].
@@ -373,12 +341,9 @@ impl Traffic {
         );
         // Rounds down, so that 100 % is exact.
         let share = match (i128::from(encrypted) * 1000).checked_div(total.into()) {
-            Some(it) => format!(
-                "{members} encrypted {}.{} % of {}",
-                it / 10,
-                it % 10,
-                format_bytes(total)
-            ),
+            Some(it) => {
+                format!("{members} encrypted {}.{} % of {}", it / 10, it % 10, format_bytes(total))
+            }
             None => format!("{members} counted no bytes"),
         };
         let unexplained = format!(
@@ -402,12 +367,8 @@ impl Traffic {
     fn period(&self) -> Option<[String; 3]> {
         let starts = self.periods.iter().map(|it| it.0);
         Some(
-            [
-                starts.clone().min()?,
-                starts.max()?,
-                self.periods.iter().map(|it| it.1).max()?,
-            ]
-            .map(format_time),
+            [starts.clone().min()?, starts.max()?, self.periods.iter().map(|it| it.1).max()?]
+                .map(format_time),
         )
     }
 

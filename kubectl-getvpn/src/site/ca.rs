@@ -16,10 +16,7 @@ impl From<CaError> for ClusterError {
 }
 
 pub(crate) fn format_date(unix_time: i64) -> String {
-    Timestamp::from_second(unix_time)
-        .unwrap_or(Timestamp::MAX)
-        .strftime("%F")
-        .to_string()
+    Timestamp::from_second(unix_time).unwrap_or(Timestamp::MAX).strftime("%F").to_string()
 }
 
 /// Loads a CA from `NAME.pem` and `NAME.key` in `directory`, or creates a self-signed one.
@@ -52,9 +49,5 @@ pub(super) fn load_or_create_key(
     files: &mut Files,
     path: PathBuf,
 ) -> Result<KeyPair, ClusterError> {
-    if path.exists() {
-        Ok(load_key(&path)?)
-    } else {
-        create_key(files, path)
-    }
+    if path.exists() { Ok(load_key(&path)?) } else { create_key(files, path) }
 }

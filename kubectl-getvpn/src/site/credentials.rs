@@ -55,24 +55,15 @@ impl Site {
                     .describe_changes()
                     .map(|it| format!("restart `{name}` with its new gm.yaml, which changes {it}")),
             );
-            if update
-                .site
-                .evicted
-                .values()
-                .any(|it| it.contains(&format!("FQDN:{host_name}")))
-            {
+            if update.site.evicted.values().any(|it| it.contains(&format!("FQDN:{host_name}"))) {
                 notes.insert(format!("`{name}` is evicted until you run `site admit`"));
             }
-            update
-                .files
-                .put_yaml(directory.join(GATEWAY_FILE), &gateway.config)?;
+            update.files.put_yaml(directory.join(GATEWAY_FILE), &gateway.config)?;
             match &gateway.certificate_unit {
                 Some(unit) => update.issue(name, host_name, unit)?,
                 None => keys.insert(
                     host_name,
-                    &update
-                        .files
-                        .load_or_create_secret(directory.join("psk.key"))?,
+                    &update.files.load_or_create_secret(directory.join("psk.key"))?,
                 ),
             }
             update.written.directories.push(directory);
@@ -157,10 +148,7 @@ impl Site {
             ("key servers' CA", self.directory.join("ca.pem")),
             (
                 "members' CA",
-                self.key_server_directories()
-                    .next()
-                    .unwrap_or_default()
-                    .join(GROUP_TRUST_FILE),
+                self.key_server_directories().next().unwrap_or_default().join(GROUP_TRUST_FILE),
             ),
         ];
         let mut times = Vec::new();
@@ -184,25 +172,14 @@ impl<'a> Update<'a> {
             None => load_or_create_ca(&mut files, &site.directory, "member-ca")?,
         })?;
         // This includes the key servers that were just taken off the list.
-        for host in std::fs::read_dir(site.host_directory(""))
-            .into_iter()
-            .flatten()
-            .flatten()
-        {
+        for host in std::fs::read_dir(site.host_directory("")).into_iter().flatten().flatten() {
             trust.add_lists_from(&host.path().join(GROUP_TRUST_FILE))?;
         }
         for serials in site.records.issued.values_mut() {
             serials.retain(|_, expiry| *expiry > now());
         }
-        site.records
-            .unrecorded_until
-            .retain(|_, time| *time > now());
-        Ok(Self {
-            site,
-            files,
-            trust,
-            written: Written::default(),
-        })
+        site.records.unrecorded_until.retain(|_, time| *time > now());
+        Ok(Self { site, files, trust, written: Written::default() })
     }
 
     /// Reads a host's certificate, and records it if an earlier release issued it.
@@ -227,12 +204,7 @@ impl<'a> Update<'a> {
         let last = self.read_certificate(name)?;
         let records = &self.site.records;
         self.trust.revoke(
-            records
-                .issued
-                .get(name)
-                .into_iter()
-                .flat_map(|it| it.keys().cloned())
-                .collect(),
+            records.issued.get(name).into_iter().flat_map(|it| it.keys().cloned()).collect(),
         )?;
         if let Some(host_name) = self.site.members.get(name) {
             self.site.revoked.insert(host_name.clone());
@@ -271,10 +243,7 @@ impl<'a> Update<'a> {
         stem: PathBuf,
     ) -> Result<(), ClusterError> {
         let key = load_or_create_key(&mut self.files, stem.with_extension("key"))?;
-        self.files.put(
-            stem.with_extension("pem"),
-            ca.issue(subject, &key)?.to_pem(),
-        );
+        self.files.put(stem.with_extension("pem"), ca.issue(subject, &key)?.to_pem());
         Ok(())
     }
 
@@ -306,16 +275,10 @@ impl<'a> Update<'a> {
             files.put(
                 directory.join("ca.pem"),
                 String::from_iter(
-                    [&ca.certificate]
-                        .into_iter()
-                        .chain(&cas)
-                        .map(Certificate::to_pem),
+                    [&ca.certificate].into_iter().chain(&cas).map(Certificate::to_pem),
                 ),
             );
-            files.put(
-                directory.join(GROUP_TRUST_FILE),
-                self.trust.render(&model, &previous)?,
-            );
+            files.put(directory.join(GROUP_TRUST_FILE), self.trust.render(&model, &previous)?);
             files.put_yaml(directory.join(PSK_FILE), &keys.0)?;
             files.load_or_create_secret(directory.join("sealing.key"))?;
             files.put_yaml(
@@ -335,9 +298,7 @@ impl<'a> Update<'a> {
         // The records come first, so that every certificate on disk can be revoked.
         self.site.save()?;
         self.files.write()?;
-        self.written
-            .directories
-            .splice(..0, self.site.key_server_directories());
+        self.written.directories.splice(..0, self.site.key_server_directories());
         Ok(self.written)
     }
 }

@@ -40,16 +40,12 @@ impl Files {
         &mut self,
         path: PathBuf,
     ) -> Result<Zeroizing<String>, ClusterError> {
-        Ok(read_file_if_exists(&path)?.map_or_else(
-            || self.create_secret(path),
-            |it| it.trim().to_owned().into(),
-        ))
+        Ok(read_file_if_exists(&path)?
+            .map_or_else(|| self.create_secret(path), |it| it.trim().to_owned().into()))
     }
 
     pub(super) fn write(self) -> Result<(), ClusterError> {
-        self.0
-            .iter()
-            .try_for_each(|(path, text)| write_private_file(path, text))
+        self.0.iter().try_for_each(|(path, text)| write_private_file(path, text))
     }
 }
 
@@ -65,22 +61,15 @@ pub(super) fn error_with_path<E: Display>(path: &Path) -> impl Fn(E) -> ClusterE
 pub(super) fn read_file_if_exists(path: &Path) -> Result<Option<Zeroizing<String>>, ClusterError> {
     match runtime::text::read(path) {
         Err(error) if error.kind() == std::io::ErrorKind::NotFound => Ok(None),
-        read => read
-            .map(Some)
-            .map_err(ClusterError::wrap_io_error("read", path)),
+        read => read.map(Some).map_err(ClusterError::wrap_io_error("read", path)),
     }
 }
 
 /// Writes a file that only its owner can read. Creates any missing parent directories.
 fn write_private_file(path: &Path, text: &str) -> Result<(), ClusterError> {
-    let missing = path
-        .ancestors()
-        .skip(1)
-        .take_while(|it| *it != Path::new("") && !it.exists());
-    let created = Vec::from_iter(missing)
-        .into_iter()
-        .rev()
-        .try_for_each(private_file::create_directory);
+    let missing = path.ancestors().skip(1).take_while(|it| *it != Path::new("") && !it.exists());
+    let created =
+        Vec::from_iter(missing).into_iter().rev().try_for_each(private_file::create_directory);
     created
         .and_then(|()| private_file::replace_file(path, text.as_bytes()))
         .map_err(ClusterError::wrap_io_error("write", path))

@@ -22,14 +22,8 @@ use crate::cluster::gateway_config;
 pub(super) const GATEWAY_FILE: &str = "gm.yaml";
 const UDP: Protocol = Protocol(17);
 /// The fields of `gm.yaml` that can leave traffic unencrypted.
-const EXPOSING_FIELDS: [&str; 6] = [
-    "allowClear",
-    "bypass",
-    "direction",
-    "failureMode",
-    "interfaces",
-    "presets",
-];
+const EXPOSING_FIELDS: [&str; 6] =
+    ["allowClear", "bypass", "direction", "failureMode", "interfaces", "presets"];
 
 pub(super) struct Gateway {
     pub(super) config: MemberConfig,
@@ -48,11 +42,7 @@ impl Gateway {
             let mut config = config.clone();
             // The exceptions for registrations only follow `keyServers`.
             let servers = Vec::from_iter(
-                config
-                    .groups
-                    .iter()
-                    .flat_map(|it| &it.key_servers)
-                    .map(|it| Some(it.ip().into())),
+                config.groups.iter().flat_map(|it| &it.key_servers).map(|it| Some(it.ip().into())),
             );
             let mut group = config.groups.pop();
             group.iter_mut().for_each(|it| {
@@ -87,13 +77,9 @@ pub(crate) fn describe_ignored_fields(resources: &ValidatedManifests) -> Vec<Str
     let mut notes = Vec::new();
     for group in &resources.groups {
         let mut spec = group.spec.clone();
-        spec.authentication
-            .pre_shared_key_secret_ref
-            .take_if(|it| it.name == UNUSED_SECRET_NAME);
-        let has_interface = spec
-            .key_servers
-            .as_ref()
-            .is_some_and(|it| it.registration.interface_name.is_some());
+        spec.authentication.pre_shared_key_secret_ref.take_if(|it| it.name == UNUSED_SECRET_NAME);
+        let has_interface =
+            spec.key_servers.as_ref().is_some_and(|it| it.registration.interface_name.is_some());
         let keeps_expired = (spec.authentication.certificate.as_ref())
             .is_some_and(|certificate| certificate.expired_members == ExpiredMembers::Keep);
         let advice = [
@@ -149,12 +135,7 @@ impl Site {
                 ClusterError::Usage(format!("GroupMember `{}`: {problem}", member.name_any()))
             })
         };
-        resources
-            .members
-            .iter()
-            .filter(|it| it.spec.pod_selector.is_none())
-            .map(build)
-            .collect()
+        resources.members.iter().filter(|it| it.spec.pod_selector.is_none()).map(build).collect()
     }
 
     pub(super) fn describe_unlisted_gateways(
@@ -172,8 +153,7 @@ impl Site {
     pub(crate) fn describe_outdated_gateways(&self, resources: &ValidatedManifests) -> Vec<String> {
         // Files without any GroupMember have only the policy.
         let mut notes = Vec::from_iter(
-            self.describe_unlisted_gateways(resources)
-                .filter(|_| !resources.members.is_empty()),
+            self.describe_unlisted_gateways(resources).filter(|_| !resources.members.is_empty()),
         );
         match self.build_gateways(resources, &mut BTreeSet::new()) {
             Ok(gateways) => notes.extend(gateways.iter().filter_map(|it| {
@@ -204,9 +184,7 @@ impl Site {
             .iter()
             .find(|it| it.name_any() == *group_name)
             .ok_or("the GetVpnGroup in `spec.groupRef` is missing from the input files")?;
-        let policy = resources
-            .build_policy(group_name)
-            .map_err(|error| error.to_string())?;
+        let policy = resources.build_policy(group_name).map_err(|error| error.to_string())?;
         let host_name = match &self.domain {
             Some(domain) => format!("{name}.{}", domain.to_ascii_lowercase()),
             None => pod::identity(&name, namespace),
@@ -235,16 +213,11 @@ impl Site {
         let mut config = gateway_config::build_config(member, group, group_name, &key_servers)
             .map_err(|error| error.to_string())?;
         config.control_socket = None;
-        config.identity.value = if group.spec.uses_subject_identity() {
-            subject
-        } else {
-            host_name.clone()
-        };
+        config.identity.value =
+            if group.spec.uses_subject_identity() { subject } else { host_name.clone() };
         let is_source_specific = group.spec.rekey.is_source_specific();
         for group in &mut config.groups {
-            group
-                .rekey_sources
-                .extend(self.key_servers.iter().filter(|_| is_source_specific));
+            group.rekey_sources.extend(self.key_servers.iter().filter(|_| is_source_specific));
             group.key_servers.clone_from(&key_servers);
             group.key_server_identities = vec![key_server_identity()];
             group.authentication = if uses_certificate {
@@ -254,11 +227,7 @@ impl Site {
             };
         }
         if config.failure_mode == FailureMode::FailClosed
-            && member
-                .spec
-                .fail_closed
-                .as_ref()
-                .is_none_or(|it| it.allow_clear.is_empty())
+            && member.spec.fail_closed.as_ref().is_none_or(|it| it.allow_clear.is_empty())
         {
             // Allow unencrypted SSH until the gateway has keys. A fail-closed gateway drops traffic
             // until then, so a failed registration would lock out the administrator.
@@ -269,24 +238,14 @@ impl Site {
         if let Some(old) = previous.clone() {
             keep_edits(&mut config, old);
         }
-        config
-            .check()
-            .map_err(|it| format!("{}: {}", it.field, it.problem))?;
+        config.check().map_err(|it| format!("{}: {}", it.field, it.problem))?;
         if group.spec.multicast_delivery == MulticastDelivery::HeadEndReplication
-            && config
-                .groups
-                .iter()
-                .any(|it| it.multicast_receivers.is_none())
+            && config.groups.iter().any(|it| it.multicast_receivers.is_none())
         {
             notes.insert("for `multicastDelivery: HeadEndReplication`, list the other members under `groups[0].multicastReceivers` in each gm.yaml".to_owned());
         }
         let certificate_unit =
             uses_certificate.then(|| names::organizational_unit(namespace, group_name));
-        Ok(Gateway {
-            config,
-            previous,
-            host_name,
-            certificate_unit,
-        })
+        Ok(Gateway { config, previous, host_name, certificate_unit })
     }
 }

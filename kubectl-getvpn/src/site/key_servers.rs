@@ -32,9 +32,7 @@ impl Site {
             addresses.clone_from(&self.key_servers);
         }
         let valid = BTreeSet::from_iter(
-            addresses
-                .iter()
-                .filter(|it| !it.is_unspecified() && !it.is_multicast()),
+            addresses.iter().filter(|it| !it.is_unspecified() && !it.is_multicast()),
         );
         if !(1..=8).contains(&valid.len()) || valid.len() != addresses.len() {
             return Err(ClusterError::Usage(
@@ -48,34 +46,24 @@ impl Site {
                 .get(position)
                 .filter(|it| old.len() == addresses.len() && !valid.contains(&it.1));
             let count = &mut self.records.key_server_count;
-            let number = old
-                .iter()
-                .find(|it| it.1 == *address)
-                .or(moved)
-                .map_or(*count, |it| it.0);
+            let number = old.iter().find(|it| it.1 == *address).or(moved).map_or(*count, |it| it.0);
             *count = (*count).max(number + 1);
-            self.key_server_numbers
-                .extend((number != position).then_some((*address, number)));
+            self.key_server_numbers.extend((number != position).then_some((*address, number)));
         }
         self.key_servers = addresses;
-        let dropped = old
-            .iter()
-            .filter(|old| self.numbered_key_servers().all(|it| it.0 != old.0));
+        let dropped = old.iter().filter(|old| self.numbered_key_servers().all(|it| it.0 != old.0));
         Ok(dropped.map(|it| format!("ks-{}", it.0)).collect())
     }
 
     /// Returns whether `name` is a key server, or was one and still has its files.
     pub(crate) fn is_key_server(&self, name: &str) -> bool {
-        name.strip_prefix("ks-")
-            .is_some_and(|it| it.parse::<usize>().is_ok())
+        name.strip_prefix("ks-").is_some_and(|it| it.parse::<usize>().is_ok())
             && self.host_directory(name).join(KEY_SERVER_FILE).exists()
     }
 
     pub(super) fn forget_key_server(&mut self, name: &str) -> Result<(), ClusterError> {
         match Vec::from_iter(
-            self.key_server_names_and_ips()
-                .filter(|it| it.0 != name)
-                .map(|it| it.1),
+            self.key_server_names_and_ips().filter(|it| it.0 != name).map(|it| it.1),
         ) {
             others if others.is_empty() => Err(ClusterError::Usage(format!(
                 "{name} is the only key server; add another one first"
@@ -114,14 +102,13 @@ impl Site {
     }
 
     fn build_default_config(&self, name: String, address: IpAddr) -> KeyServerConfig {
-        let peers = self
-            .key_server_names_and_ips()
-            .zip((1..=100).rev().step_by(5))
-            .map(|((name, address), priority)| config::MemberConfig {
+        let peers = self.key_server_names_and_ips().zip((1..=100).rev().step_by(5)).map(
+            |((name, address), priority)| config::MemberConfig {
                 name,
                 address: Some(SocketAddr::new(address, RAFT_PORT).to_string()),
                 priority,
-            });
+            },
+        );
         let mut config =
             key_server_config::build(name, address, key_server_identity().value, peers.collect());
         config.authentication.pre_shared_keys_file = Some("psk.yaml".into());

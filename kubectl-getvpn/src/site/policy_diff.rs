@@ -9,10 +9,8 @@ use serde_json::{Value, json};
 
 /// Returns one line for each setting or rule that is added (`+`), removed (`-`) or changed (`~`).
 pub(crate) fn describe_changes(old: Option<&GroupPolicy>, new: &GroupPolicy) -> Vec<String> {
-    let [before, after] = [old, Some(new)].map(|it| {
-        it.map(|it| flatten(it, old.map(|old| [old, new])))
-            .unwrap_or_default()
-    });
+    let [before, after] = [old, Some(new)]
+        .map(|it| it.map(|it| flatten(it, old.map(|old| [old, new]))).unwrap_or_default());
     let names = BTreeSet::from_iter(before.keys().chain(after.keys()));
     let describe = |name| match (before.get(name), after.get(name)) {
         (Some(old), Some(new)) => (old != new).then(|| format!("~ {name}: {old} => {new}")),
@@ -37,16 +35,12 @@ fn flatten(policy: &GroupPolicy, both: Option<[&GroupPolicy; 2]>) -> BTreeMap<St
     let mut settings = json!(policy);
     settings["securityAssociations"] = json!({});
     for association in &policy.security_associations {
-        if let [Some(old), Some(new)] = both.map(|it| {
-            it.security_associations
-                .iter()
-                .find(|it| it.name == association.name)
-        }) {
+        if let [Some(old), Some(new)] =
+            both.map(|it| it.security_associations.iter().find(|it| it.name == association.name))
+        {
             let names = association.rules.iter().map(|it| it.name.as_str());
             let order = names.filter(|name| {
-                [old, new]
-                    .iter()
-                    .all(|it| it.rules.iter().any(|it| it.name == *name))
+                [old, new].iter().all(|it| it.rules.iter().any(|it| it.name == *name))
             });
             let entry = &mut settings["securityAssociations"][&association.name];
             *entry = json!(association);
@@ -59,9 +53,9 @@ fn flatten(policy: &GroupPolicy, both: Option<[&GroupPolicy; 2]>) -> BTreeMap<St
 
 fn add_settings(lines: &mut BTreeMap<String, String>, path: &str, value: &Value) {
     match value {
-        Value::Object(fields) => fields
-            .iter()
-            .for_each(|(name, it)| add_settings(lines, &format!("{path}.{name}"), it)),
+        Value::Object(fields) => {
+            fields.iter().for_each(|(name, it)| add_settings(lines, &format!("{path}.{name}"), it))
+        }
         _ => _ = lines.insert(path.trim_start_matches('.').to_owned(), value.to_string()),
     }
 }
@@ -76,9 +70,7 @@ fn format_rule(rule: &Rule) -> String {
     format!(
         "{:?}{} from {}{} to {}{}",
         rule.action,
-        rule.protocol
-            .map(|it| format!(" protocol {it}"))
-            .unwrap_or_default(),
+        rule.protocol.map(|it| format!(" protocol {it}")).unwrap_or_default(),
         rule.source,
         ports(&rule.source_ports),
         rule.destination,
@@ -106,11 +98,7 @@ pub(crate) fn describe_exposure(old: &GroupPolicy, new: &GroupPolicy) -> Vec<Str
         };
         if rule.action == Action::Deny {
             denied.push(rule.clone());
-        } else if new
-            .iter()
-            .map(|it| it.1)
-            .find(decides)
-            .is_none_or(|it| it.action == Action::Deny)
+        } else if new.iter().map(|it| it.1).find(decides).is_none_or(|it| it.action == Action::Deny)
         {
             exposed.push(format!(
                 "traffic of rule {association}/{} ({})",

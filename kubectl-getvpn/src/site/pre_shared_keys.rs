@@ -19,21 +19,15 @@ pub(super) struct PreSharedKeys(pub(super) Vec<PreSharedKeyEntry>);
 impl PreSharedKeys {
     pub(super) fn read(path: &Path) -> Result<Self, ClusterError> {
         let text = read_file_if_exists(path)?.unwrap_or_default();
-        if text
-            .lines()
-            .map(str::trim)
-            .all(|it| it.is_empty() || it == "---" || it.starts_with('#'))
+        if text.lines().map(str::trim).all(|it| it.is_empty() || it == "---" || it.starts_with('#'))
         {
             return Ok(Self::default());
         }
         let keys = Self(runtime::yaml::parse(&text).map_err(error_with_path(path))?);
         for PreSharedKeyEntry { identity, key } in &keys.0 {
             if let Some(problem) = PreSharedKeyEntry::check_key(key) {
-                let line = text
-                    .lines()
-                    .position(|it| it.contains(&identity.value))
-                    .unwrap_or(0)
-                    + 1;
+                let line =
+                    text.lines().position(|it| it.contains(&identity.value)).unwrap_or(0) + 1;
                 return Err(error_with_path(path)(format!(
                     "line {line}: the key of {identity} {problem}"
                 )));
@@ -44,26 +38,13 @@ impl PreSharedKeys {
 
     /// Sets the key of a gateway. It precedes the patterns of the user.
     pub(super) fn insert(&mut self, host_name: &str, key: &str) {
-        let identity = IdentityPattern {
-            kind: IdentityKind::Fqdn,
-            value: host_name.to_owned(),
-        };
-        self.0.insert(
-            0,
-            PreSharedKeyEntry {
-                identity,
-                key: key.to_owned(),
-            },
-        );
+        let identity = IdentityPattern { kind: IdentityKind::Fqdn, value: host_name.to_owned() };
+        self.0.insert(0, PreSharedKeyEntry { identity, key: key.to_owned() });
     }
 
     /// Returns whether the gateway had a key.
     pub(super) fn remove(&mut self, host_name: &str) -> bool {
-        let removed = Self(
-            self.0
-                .extract_if(.., |it| it.identity.value == host_name)
-                .collect(),
-        );
+        let removed = Self(self.0.extract_if(.., |it| it.identity.value == host_name).collect());
         !removed.0.is_empty()
     }
 }

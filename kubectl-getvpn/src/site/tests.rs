@@ -7,8 +7,7 @@ use super::policy_diff::{describe_changes, describe_exposure};
 use super::*;
 
 fn set_key_servers(site: &mut Site, hosts: &[u8]) -> String {
-    site.set_key_servers(hosts.iter().map(|it| [192, 0, 2, *it].into()).collect())
-        .expect("valid");
+    site.set_key_servers(hosts.iter().map(|it| [192, 0, 2, *it].into()).collect()).expect("valid");
     Vec::from_iter(site.host_names()).join(" ")
 }
 
@@ -28,10 +27,8 @@ fn site_without_a_version_opens_and_keeps_its_fields() {
     let path = directory.path().join(STATE_FILE);
     let text = "keyServers: [192.0.2.10]\ndomain: null\nmemberCa: null\nmembers: {rome: rome.example}\nevicted: {wan: ['FQDN:rome.example']}";
     std::fs::write(&path, text).expect("written");
-    let (before, mut site) = (
-        read_yaml::<Value>(&path).ok(),
-        Site::load(directory.path()).expect("a site"),
-    );
+    let (before, mut site) =
+        (read_yaml::<Value>(&path).ok(), Site::load(directory.path()).expect("a site"));
     site.save().expect("saved");
     assert_eq!(read_yaml(&path).ok(), before);
     assert_eq!(set_key_servers(&mut site, &[10, 11]), "ks-0 ks-1 rome");
@@ -72,8 +69,5 @@ fn every_way_to_encrypt_less_is_reported() {
     let (old, mut new) = (policy(&[all]), policy(&[all]));
     new.direction = crds::policy::Direction::ReceiveOnly;
     assert_eq!(describe_exposure(&old, &new).len(), 1);
-    assert_eq!(
-        describe_changes(Some(&old), &new),
-        ["~ direction: \"Both\" => \"ReceiveOnly\""]
-    );
+    assert_eq!(describe_changes(Some(&old), &new), ["~ direction: \"Both\" => \"ReceiveOnly\""]);
 }

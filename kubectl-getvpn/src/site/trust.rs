@@ -39,14 +39,7 @@ impl Trust {
             issuer = common.remove(parent).issuer;
         }
         common.insert(0, ca.certificate.clone());
-        let (path, mut trust) = (
-            ca.path.clone(),
-            Self {
-                ca,
-                common,
-                lists: Vec::new(),
-            },
-        );
+        let (path, mut trust) = (ca.path.clone(), Self { ca, common, lists: Vec::new() });
         trust.add_lists_from(&path)?;
         Ok(trust)
     }
@@ -70,15 +63,9 @@ impl Trust {
             .map_err(error_with_path(path))?;
         let (_, parsed) = x509_parser::parse_x509_crl(&der).map_err(error_with_path(path))?;
         let is_own = parsed.issuer().as_raw() == self.ca.certificate.subject;
-        let serials = parsed
-            .iter_revoked_certificates()
-            .map(|it| hex::encode(it.raw_serial()))
-            .collect();
-        let new = RevocationList {
-            der,
-            is_own,
-            serials,
-        };
+        let serials =
+            parsed.iter_revoked_certificates().map(|it| hex::encode(it.raw_serial())).collect();
+        let new = RevocationList { der, is_own, serials };
         let replaces = |list: &RevocationList, other: &RevocationList| {
             list.is_own && other.is_own && list.serials.is_superset(&other.serials)
         };
@@ -90,10 +77,7 @@ impl Trust {
     }
 
     pub(super) fn revoked_serials(&self) -> impl Iterator<Item = &String> {
-        self.lists
-            .iter()
-            .filter(|it| it.is_own)
-            .flat_map(|it| &it.serials)
+        self.lists.iter().filter(|it| it.is_own).flat_map(|it| &it.serials)
     }
 
     pub(super) fn revoke(&mut self, mut serials: BTreeSet<String>) -> Result<(), ClusterError> {
@@ -115,10 +99,7 @@ impl Trust {
         directory: &Path,
         previous: &BTreeSet<String>,
     ) -> Result<String, ClusterError> {
-        let (path, generated) = (
-            directory.join(GROUP_TRUST_FILE),
-            previous | &self.fingerprints(),
-        );
+        let (path, generated) = (directory.join(GROUP_TRUST_FILE), previous | &self.fingerprints());
         // Without a record, the generated CA is the one that issued the host's certificate.
         let old_issuer = Certificate::read(&directory.join(CHAIN_FILE))?
             .filter(|_| previous.is_empty())
@@ -127,17 +108,11 @@ impl Trust {
         added.retain(|it| {
             !generated.contains(&fingerprint(&it.der)) && Some(&it.subject) != old_issuer.as_ref()
         });
-        let (cas, lists) = (
-            self.common.iter().chain(&added),
-            self.lists.iter().map(|it| &it.der),
-        );
+        let (cas, lists) = (self.common.iter().chain(&added), self.lists.iter().map(|it| &it.der));
         let anchors = TrustAnchors::new(cas.clone().map(|it| it.der.clone()));
         anchors
             .and_then(|it| it.with_revocation_lists(lists.clone().cloned()))
             .map_err(error_with_path(&path))?;
-        Ok(cas
-            .map(Certificate::to_pem)
-            .chain(lists.map(|it| encode_pem("X509 CRL", it)))
-            .collect())
+        Ok(cas.map(Certificate::to_pem).chain(lists.map(|it| encode_pem("X509 CRL", it))).collect())
     }
 }

@@ -56,11 +56,7 @@ impl ApiServer {
                 });
             }
         });
-        Self {
-            address,
-            requests,
-            home: tempfile::tempdir().expect("directory"),
-        }
+        Self { address, requests, home: tempfile::tempdir().expect("directory") }
     }
 
     /// Writes a kubeconfig for namespace `shop`, appending `extra_fields` to the cluster entry.
@@ -87,11 +83,7 @@ fn read_request(stream: &TcpStream) -> Option<Request> {
     let length = (headers.iter()).find_map(|it| it.strip_prefix("content-length: ")?.parse().ok());
     let mut body = vec![0; length.unwrap_or(0)];
     reader.read_exact(&mut body).ok()?;
-    Some(Request {
-        line,
-        headers,
-        body: serde_json::from_slice(&body).unwrap_or_default(),
-    })
+    Some(Request { line, headers, body: serde_json::from_slice(&body).unwrap_or_default() })
 }
 
 fn write_response(mut stream: TcpStream, response: MockResponse) {
@@ -109,10 +101,7 @@ fn write_response(mut stream: TcpStream, response: MockResponse) {
 /// Returns a 200 response with a Kubernetes `List` of `items`.
 pub(crate) fn list(items: &[Value]) -> MockResponse {
     let metadata = json!({"resourceVersion": "7"});
-    Some((
-        200,
-        json!({"apiVersion": "v1", "kind": "List", "metadata": metadata, "items": items}),
-    ))
+    Some((200, json!({"apiVersion": "v1", "kind": "List", "metadata": metadata, "items": items})))
 }
 
 /// Returns a 404 response.

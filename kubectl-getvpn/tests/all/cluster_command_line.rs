@@ -16,9 +16,7 @@ const GROUPS_PATH: &str = "/apis/getvpn.dev/v1alpha1/namespaces/shop/getvpngroup
 /// Returns a plugin command configured to use `server`.
 fn plugin(server: &ApiServer, arguments: &[&str]) -> Command {
     let mut command = Command::new(PLUGIN);
-    command
-        .args(arguments)
-        .env("KUBECONFIG", server.kubeconfig(""));
+    command.args(arguments).env("KUBECONFIG", server.kubeconfig(""));
     command
 }
 
@@ -36,9 +34,7 @@ fn server_with_groups(names: &'static [&'static str]) -> ApiServer {
         match path.strip_prefix(GROUPS_PATH) {
             Some("") => list(&in_shop),
             Some(one) => {
-                let found = names
-                    .iter()
-                    .find(|name| one.strip_prefix('/') == Some(**name));
+                let found = names.iter().find(|name| one.strip_prefix('/') == Some(**name));
                 found.map_or_else(not_found, |name| Some((200, group("shop", name))))
             }
             None if path.ends_with("/v1alpha1/getvpngroups") => {
@@ -81,11 +77,8 @@ fn kubeconfig_lookup_matches_kubectl() {
     let file = file.to_str().expect("text");
     let arguments = ["groups", "-o", "name"];
     let listed = format!("/nowhere/a:{file}:/nowhere/b");
-    let (code, stdout, stderr) = run_to_completion(
-        Command::new(PLUGIN)
-            .args(arguments)
-            .env("KUBECONFIG", listed),
-    );
+    let (code, stdout, stderr) =
+        run_to_completion(Command::new(PLUGIN).args(arguments).env("KUBECONFIG", listed));
     assert_eq!((code, stderr.as_str()), (0, ""));
     assert_eq!(stdout, "getvpngroup.getvpn.dev/wan\n");
 
@@ -102,27 +95,12 @@ fn kubeconfig_lookup_matches_kubectl() {
 #[test]
 fn sends_impersonation_headers() {
     let server = server_with_groups(&[]);
-    let arguments = [
-        "groups",
-        "--as",
-        "jo",
-        "--as-group",
-        "ops",
-        "--as-group",
-        "dev",
-    ];
+    let arguments = ["groups", "--as", "jo", "--as-group", "ops", "--as-group", "dev"];
     let (code, _, stderr) = run(&server, &arguments);
     assert_eq!(code, 0, "{stderr}");
     let headers = server.requests.recv().expect("a request").headers;
-    for header in [
-        "impersonate-user: jo",
-        "impersonate-group: ops",
-        "impersonate-group: dev",
-    ] {
-        assert!(
-            headers.iter().any(|it| it == header),
-            "{header}: {headers:?}"
-        );
+    for header in ["impersonate-user: jo", "impersonate-group: ops", "impersonate-group: dev"] {
+        assert!(headers.iter().any(|it| it == header), "{header}: {headers:?}");
     }
     let (code, _, stderr) = run(&server, &["groups", "--as-group", "ops"]);
     assert_eq!(code, 2);
@@ -135,16 +113,7 @@ fn request_timeout_is_parsed_and_enforced() {
     let (code, _, stderr) = run(&server, &["groups", "--request-timeout", "50ms"]);
     assert_eq!(code, 1);
     assert!(stderr.contains("within 50ms"), "{stderr}");
-    for invalid in [
-        "soon",
-        "",
-        "5x",
-        "1m30",
-        "1.2.3s",
-        "5 s",
-        "1m-5s",
-        "99999999999999999999h",
-    ] {
+    for invalid in ["soon", "", "5x", "1m30", "1.2.3s", "5 s", "1m-5s", "99999999999999999999h"] {
         let (code, _, stderr) = run(&server, &["groups", "--request-timeout", invalid]);
         assert_eq!(code, 2, "{invalid}: {stderr}");
     }
@@ -186,10 +155,7 @@ fn resolves_pod_and_workload_references() {
         let (_, _, stderr) = run(&server, &["encrypt-status", named]);
         let exec_path = format!("/api/v1/namespaces/shop/pods/{expected_pod}/exec?");
         let lines: Vec<String> = server.requests.try_iter().map(|it| it.line).collect();
-        assert!(
-            lines.iter().any(|it| it.contains(&exec_path)),
-            "{named}: {lines:?} {stderr}"
-        );
+        assert!(lines.iter().any(|it| it.contains(&exec_path)), "{named}: {lines:?} {stderr}");
     }
     let server = ApiServer::start(serve_pods);
     let (code, _, stderr) = run(&server, &["encrypt-status", "node/one"]);
@@ -214,13 +180,7 @@ fn group_yaml_is_valid_for_kubectl_apply() {
     let server = server_with_groups(&["wan", "branches"]);
     let (code, stdout, _) = run(&server, &["groups", "-o", "yaml"]);
     assert_eq!(code, 0);
-    for field in [
-        "ready",
-        "senderIDsLeft",
-        "managedFields",
-        "resourceVersion: '5'",
-        "uid",
-    ] {
+    for field in ["ready", "senderIDsLeft", "managedFields", "resourceVersion: '5'", "uid"] {
         assert!(!stdout.contains(field), "{field}: {stdout}");
     }
     let all: Value = serde_saphyr::from_str(&stdout).expect("YAML");
@@ -243,12 +203,7 @@ fn groups_in_json_have_all_fields_in_a_list_or_in_an_array() {
     let (list, array) = (json(&[]), json(&["--array"]));
     assert_eq!(list["items"], array);
     for group in [&array[0], &json(&["wan"]), &json(&["wan", "--array"])[0]] {
-        for field in [
-            "/ready",
-            "/senderIDsLeft",
-            "/metadata/uid",
-            "/metadata/resourceVersion",
-        ] {
+        for field in ["/ready", "/senderIDsLeft", "/metadata/uid", "/metadata/resourceVersion"] {
             assert!(group.pointer(field).is_some(), "{field}: {group}");
         }
     }
@@ -259,10 +214,7 @@ fn empty_list_reports_the_searched_namespace() {
     let server = server_with_groups(&[]);
     let (code, _, stderr) = run(&server, &["groups"]);
     assert_eq!(code, 0);
-    assert_eq!(
-        stderr,
-        "there are no groups in namespace `shop`; use -A to list all namespaces\n"
-    );
+    assert_eq!(stderr, "there are no groups in namespace `shop`; use -A to list all namespaces\n");
     let (_, stdout, stderr) = run(&server, &["groups", "-o", "json"]);
     let none: Value = serde_json::from_str(&stdout).expect("JSON");
     assert_eq!(none["items"], json!([]));
@@ -293,10 +245,7 @@ fn watch_prints_changed_rows() {
     assert!(next().starts_with("NAMESPACE"));
     assert!(!next().contains("wan-ks-1"));
     assert!(next().contains("lan"));
-    assert!(
-        next().contains("wan-ks-1"),
-        "only the changed row is printed"
-    );
+    assert!(next().contains("wan-ks-1"), "only the changed row is printed");
     plugin.kill().expect("the plugin is still running");
     plugin.wait().expect("the plugin exits");
 }
@@ -357,10 +306,7 @@ fn completion_uses_the_kubeconfig_on_the_command_line() {
     };
     assert_eq!(complete(&[&file, "status", ""]), "wan\nbranches\n:4\n");
     assert_eq!(complete(&[&file, "rekey", "w"]), "wan\n:4\n");
-    assert_eq!(
-        complete(&[&file, "reregister", "--group", "b"]),
-        "branches\n:4\n"
-    );
+    assert_eq!(complete(&[&file, "reregister", "--group", "b"]), "branches\n:4\n");
     assert_eq!(complete(&[&file, "lab", "rekey", ""]), ":4\n");
     assert_eq!(complete(&["status", ""]), ":4\n");
 }
@@ -378,10 +324,9 @@ fn network_policies_prints_companion_policies_as_a_list() {
             })
         };
         match path {
-            "/apis/networking.k8s.io/v1/namespaces/shop/networkpolicies" => list(&[
-                policy("closed", &json!({})),
-                policy("wan-ks", &getvpn_labels),
-            ]),
+            "/apis/networking.k8s.io/v1/namespaces/shop/networkpolicies" => {
+                list(&[policy("closed", &json!({})), policy("wan-ks", &getvpn_labels)])
+            }
             _ => list(&[]),
         }
     });

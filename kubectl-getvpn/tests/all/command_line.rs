@@ -9,9 +9,7 @@ use std::time::Duration;
 pub(crate) const PLUGIN: &str = env!("CARGO_BIN_EXE_kubectl-getvpn");
 
 fn example(name: &str) -> PathBuf {
-    Path::new(env!("CARGO_MANIFEST_DIR"))
-        .join("../examples")
-        .join(name)
+    Path::new(env!("CARGO_MANIFEST_DIR")).join("../examples").join(name)
 }
 
 /// Runs the plugin and returns its exit code, stdout and stderr.
@@ -31,11 +29,7 @@ pub(crate) fn run_to_completion(command: &mut Command) -> (i32, String, String) 
         }
     };
     let text = |bytes: Vec<u8>| String::from_utf8(bytes).expect("text");
-    (
-        output.status.code().expect("no signal"),
-        text(output.stdout),
-        text(output.stderr),
-    )
+    (output.status.code().expect("no signal"), text(output.stdout), text(output.stderr))
 }
 
 /// Runs `lab up` on a temporary file that contains `text`.
@@ -67,15 +61,9 @@ fn explain_names_the_matching_rule() {
     let file = file.to_str().expect("text");
     let (code, stdout, errors) = run(&["explain", "-f", file, "10.1.1.2", "10.1.2.2"]);
     assert_eq!((code, errors.as_str()), (0, ""));
-    assert_eq!(
-        stdout,
-        "branch: rule `branches` of `branch-to-branch` encrypts it\n"
-    );
+    assert_eq!(stdout, "branch: rule `branches` of `branch-to-branch` encrypts it\n");
     let (_, stdout, _) = run(&["explain", "-f", file, "192.0.2.1", "10.1.2.2"]);
-    assert_eq!(
-        stdout,
-        "branch: no rule matches, so the packet is sent unencrypted\n"
-    );
+    assert_eq!(stdout, "branch: no rule matches, so the packet is sent unencrypted\n");
 }
 
 #[test]
@@ -84,15 +72,7 @@ fn reads_resources_from_stdin_and_skips_other_kinds() {
     let text =
         format!("apiVersion: v1\nkind: Secret\nmetadata: {{ name: branch-psk }}\n---\n{text}");
     let mut plugin = Command::new(PLUGIN)
-        .args([
-            "explain",
-            "-f",
-            "-",
-            "10.1.1.2",
-            "10.1.2.2",
-            "--protocol",
-            "tcp",
-        ])
+        .args(["explain", "-f", "-", "10.1.1.2", "10.1.2.2", "--protocol", "tcp"])
         .stdin(Stdio::piped())
         .stdout(Stdio::piped())
         .stderr(Stdio::piped())
@@ -131,15 +111,7 @@ fn warns_about_shadowed_rules() {
 fn bash_completion_lists_lab_commands() {
     let (code, script, _) = run(&["completion", "bash"]);
     assert_eq!(code, 0);
-    for command in [
-        "up",
-        "status",
-        "ping",
-        "capture",
-        "partition",
-        "heal",
-        "down",
-    ] {
+    for command in ["up", "status", "ping", "capture", "partition", "heal", "down"] {
         assert!(script.contains(command), "{command}");
     }
 }
@@ -154,10 +126,7 @@ fn kubectl_completion_prints_candidates_and_directive() {
     // Directive `:4` disables file name completion, and `:0` allows it.
     for (line, expected) in [
         ("lab st", "status\tShow key servers, members and keys\n:4\n"),
-        (
-            "groups --all",
-            "--all-namespaces\tList objects across all namespaces\n:4\n",
-        ),
+        ("groups --all", "--all-namespaces\tList objects across all namespaces\n:4\n"),
         ("groups --output y", "yaml\tYAML\n:4\n"),
         ("groups --output=j", "json\tJSON\n:4\n"),
         ("-n lab completion k", "kubectl\n:4\n"),
@@ -216,10 +185,7 @@ fn version_and_explain_print_json() {
         let (_, output, errors) = run(&[arguments, &["-o", "json"]].concat());
         serde_json::from_str(&output).expect(&errors)
     };
-    assert_eq!(
-        json(&["version", "--client"])["version"],
-        runtime::version::number()
-    );
+    assert_eq!(json(&["version", "--client"])["version"], runtime::version::number());
     let file = example("quickstart.yaml").display().to_string();
     let explained = json(&["explain", "-f", &file, "10.1.1.2", "10.1.2.2"]);
     assert_eq!(explained[0]["groups"][0], "branch");
@@ -231,41 +197,25 @@ fn version_and_explain_print_json() {
 fn missing_file_error_includes_the_path() {
     let (code, _, errors) = run(&["lab", "up", "-f", "/nowhere/group.yaml"]);
     assert_eq!(code, 2, "{errors}");
-    assert!(
-        errors.contains("cannot read /nowhere/group.yaml"),
-        "{errors}"
-    );
+    assert!(errors.contains("cannot read /nowhere/group.yaml"), "{errors}");
 }
 
 #[test]
 fn invalid_resources_are_rejected_with_object_and_cause() {
     let good = std::fs::read_to_string(example("quickstart.yaml")).expect("example");
-    let stray = good.replacen(
-        "groupRef:\n    name: branch",
-        "groupRef:\n    name: brunch",
-        1,
-    );
+    let stray = good.replacen("groupRef:\n    name: branch", "groupRef:\n    name: brunch", 1);
     assert_ne!(stray, good);
     let (code, errors) = run_lab_up(&stray);
     assert_eq!(code, 2, "{errors}");
-    assert!(
-        errors.contains("SecurityAssociation `branch-to-branch`"),
-        "{errors}"
-    );
-    assert!(
-        errors.contains("there is no GetVpnGroup `brunch`"),
-        "{errors}"
-    );
+    assert!(errors.contains("SecurityAssociation `branch-to-branch`"), "{errors}");
+    assert!(errors.contains("there is no GetVpnGroup `brunch`"), "{errors}");
     let (first, _) = errors.split_once('\n').expect("two findings");
     assert!(first.contains("brunch"), "the cause comes first: {errors}");
 
     let (_, member_alone) = good.rsplit_once("---\n").expect("several documents");
     let (code, errors) = run_lab_up(member_alone);
     assert_eq!(code, 2, "{errors}");
-    assert!(
-        errors.contains("there is no GetVpnGroup in the manifests"),
-        "{errors}"
-    );
+    assert!(errors.contains("there is no GetVpnGroup in the manifests"), "{errors}");
 }
 
 #[test]
@@ -276,10 +226,7 @@ fn invalid_lab_annotation_error_lists_allowed_values() {
         assert_ne!(text, good);
         let (code, errors) = run_lab_up(&text);
         assert_eq!(code, 2, "{errors}");
-        assert!(
-            errors.contains("it must be a number from 1 to 1000, or names"),
-            "{errors}"
-        );
+        assert!(errors.contains("it must be a number from 1 to 1000, or names"), "{errors}");
     }
     let text = good.replacen(
         "metadata:\n",
@@ -322,10 +269,7 @@ fn reports_missing_capability_for_root() {
             .arg(example("quickstart.yaml")),
     );
     assert_eq!(code, 2, "{errors}");
-    assert!(
-        errors.contains("needs the capability CAP_SYS_ADMIN"),
-        "{errors}"
-    );
+    assert!(errors.contains("needs the capability CAP_SYS_ADMIN"), "{errors}");
 }
 
 #[test]
@@ -347,10 +291,7 @@ fn getvpn_binaries_are_found_on_path() {
     );
     assert_eq!(code, 2, "{errors}");
     // `keyserver` is found on the PATH, so the error names the next binary.
-    assert!(
-        errors.contains("the program `gm-sidecar` is not in"),
-        "{errors}"
-    );
+    assert!(errors.contains("the program `gm-sidecar` is not in"), "{errors}");
 }
 
 #[test]
@@ -364,12 +305,6 @@ fn missing_binary_error_explains_how_to_build_it() {
             .env("GETVPN_BIN_DIR", empty.path()),
     );
     assert_eq!(code, 2, "{errors}");
-    assert!(
-        errors.contains("the program `keyserver` is not in"),
-        "{errors}"
-    );
-    assert!(
-        errors.contains("`cargo xtask build` and set GETVPN_BIN_DIR"),
-        "{errors}"
-    );
+    assert!(errors.contains("the program `keyserver` is not in"), "{errors}");
+    assert!(errors.contains("`cargo xtask build` and set GETVPN_BIN_DIR"), "{errors}");
 }

@@ -45,10 +45,7 @@ fn serve(members: Vec<Value>) -> ApiServer {
 
 fn shop() -> Vec<Value> {
     vec![
-        member(
-            "front",
-            &[edge("web", "Outbound", "shop/api", "Encrypted", 900_000)],
-        ),
+        member("front", &[edge("web", "Outbound", "shop/api", "Encrypted", 900_000)]),
         member(
             "shop",
             &[
@@ -69,10 +66,7 @@ tools/scraper  shop/api  80/TCP  1 B     plaintext  bypass metrics
 
 Yes: every pod in scope is a member, and all traffic between them was encrypted.
 4 members reported from ";
-    assert!(
-        code == 0 && output.starts_with(expected),
-        "{output}{errors}"
-    );
+    assert!(code == 0 && output.starts_with(expected), "{output}{errors}");
     let (_, output, _) = run(&serve(shop()), &["edges", "-A", "-ojson"]);
     assert!(output.contains("4 members encrypted 99.9 % of 1.0 MB"));
 }
@@ -85,12 +79,7 @@ fn check_members_follows_only_the_verdict() {
         "name": "api", "lastTime": time, "peer": "data/db", "treatment": "Exception", "exception": "bypass backup",
     }]);
     for (field, value, answer, expected) in [
-        (
-            "hostNetwork",
-            json!(["agent"]),
-            "yes",
-            "with `hostNetwork`: agent",
-        ),
+        ("hostNetwork", json!(["agent"]), "yes", "with `hostNetwork`: agent"),
         ("optedOut", json!(["old"]), "yes", "that opted out: old"),
         ("leftOut", finding.clone(), "no", "without a member: api"),
         ("plaintext", exception, "no", "with data/db (bypass backup)"),
@@ -139,45 +128,22 @@ fn an_ingress_is_listed_apart_and_fails_only_the_whole_check() {
 fn check_fails_for_unexplained_plaintext_and_for_missing_data() {
     for (field, value, expected_code, expected) in [
         ("/edges/1/treatment", json!("NetworkPolicy"), 0, "Yes: "),
-        (
-            "/edges/1/treatment",
-            json!("Outsider"),
-            3,
-            "crosses the border",
-        ),
-        (
-            "/edges/1/treatment",
-            json!("Unclassified"),
-            3,
-            "crosses the border",
-        ),
+        ("/edges/1/treatment", json!("Outsider"), 3, "crosses the border"),
+        ("/edges/1/treatment", json!("Unclassified"), 3, "crosses the border"),
         ("/silent", json!(1), 3, "shop/pods: 1 member did not report"),
-        (
-            "/updateTime",
-            json!("2020-01-01T00:00:00Z"),
-            3,
-            "last updated it at 2020",
-        ),
+        ("/updateTime", json!("2020-01-01T00:00:00Z"), 3, "last updated it at 2020"),
         ("/evidence", Value::Null, 3, "the operator is too old"),
         ("", Value::Null, 3, "shop/pods: no counts"),
     ] {
         let mut members = shop();
-        *members[1]["status"]["traffic"]
-            .pointer_mut(field)
-            .expect(field) = value;
+        *members[1]["status"]["traffic"].pointer_mut(field).expect(field) = value;
         let server = serve(members);
         let (code, output, errors) = run(&server, &["report", "--check"]);
-        assert!(
-            code == expected_code && output.contains(expected),
-            "{code} {output}{errors}"
-        );
+        assert!(code == expected_code && output.contains(expected), "{code} {output}{errors}");
         let (code, output, _) = run(&server, &["report", "-o", "json"]);
         let report: Value = serde_json::from_str(&output).expect("JSON");
         assert_eq!((code, &report["passed"]), (0, &json!(expected_code == 0)));
-        assert_eq!(
-            report["exceptions"]["items"][0]["setIn"],
-            "GroupMember front/pods, shop/pods"
-        );
+        assert_eq!(report["exceptions"]["items"][0]["setIn"], "GroupMember front/pods, shop/pods");
         assert!(report["keys"]["errors"][0].is_string());
     }
     assert_eq!(run(&serve(Vec::new()), &["report", "--check"]).0, 3);
@@ -186,10 +152,7 @@ fn check_fails_for_unexplained_plaintext_and_for_missing_data() {
 #[test]
 fn status_starts_with_encryption_for_each_group() {
     let (_, output, errors) = run(&serve(shop()), &["status", "-A"]);
-    assert!(
-        output.starts_with("Encryption\n  Verdict  Yes: "),
-        "{output}{errors}"
-    );
+    assert!(output.starts_with("Encryption\n  Verdict  Yes: "), "{output}{errors}");
     assert!(
         output.contains("\nEncryption\n  Verdict  Unknown: ") && output.contains("other/lan"),
         "{output}"
@@ -198,12 +161,9 @@ fn status_starts_with_encryption_for_each_group() {
 
 #[test]
 fn formats_of_other_commands_are_refused() {
-    for arguments in [
-        ["groups", "-odot"],
-        ["edges", "-oa.html"],
-        ["report", "-omermaid"],
-        ["report", "-oa.pdf"],
-    ] {
+    for arguments in
+        [["groups", "-odot"], ["edges", "-oa.html"], ["report", "-omermaid"], ["report", "-oa.pdf"]]
+    {
         assert_eq!(run(&serve(shop()), &arguments).0, 2, "{arguments:?}");
     }
 }

@@ -99,10 +99,7 @@ fn build_network(lab: &TestLab) {
     let nodes = nodes();
     let attachments: Vec<CoreRouterLink<'_>> = nodes
         .iter()
-        .map(|(node, addresses)| CoreRouterLink {
-            node,
-            addresses: *addresses,
-        })
+        .map(|(node, addresses)| CoreRouterLink { node, addresses: *addresses })
         .collect();
     network::create_lab_network(&lab.0, &attachments).expect("network");
 }
@@ -113,9 +110,7 @@ fn socket(lab: &TestLab, node: &str, address: SocketAddr) -> UdpSocket {
         Ok(UdpSocket::bind(address).expect("bind"))
     })
     .expect("namespace");
-    socket
-        .set_read_timeout(Some(RECEIVE_TIMEOUT))
-        .expect("socket");
+    socket.set_read_timeout(Some(RECEIVE_TIMEOUT)).expect("socket");
     socket
 }
 
@@ -213,11 +208,7 @@ fn multicast_reaches_every_other_node_once() {
     };
     let listeners = ["ks-0", "m-2"].map(listen);
     let [(_, server), (_, sender_addresses), (_, member)] = nodes();
-    let sender = socket(
-        &lab,
-        "m-1",
-        SocketAddr::new(sender_addresses.ipv4.into(), 7002),
-    );
+    let sender = socket(&lab, "m-1", SocketAddr::new(sender_addresses.ipv4.into(), 7002));
     // Wait for the links first, because the multicast datagram is sent only once.
     for (node, addresses) in [("ks-0", server), ("m-2", member)] {
         let other = socket(&lab, node, SocketAddr::new(addresses.ipv4.into(), 7003));
@@ -227,9 +218,7 @@ fn multicast_reaches_every_other_node_once() {
     sender.send_to(b"all", (group, 7001)).expect("send");
     let mut buffer = [0; 16];
     for listener in &listeners {
-        listener
-            .set_read_timeout(Some(WAIT_TIMEOUT))
-            .expect("socket");
+        listener.set_read_timeout(Some(WAIT_TIMEOUT)).expect("socket");
         let (length, source) = listener.recv_from(&mut buffer).expect("multicast arrives");
         assert_eq!((length, source), (3, sender.local_addr().expect("address")));
     }
@@ -253,28 +242,17 @@ fn lab_down_cleans_up_after_crashed_lab_up() {
         let all = namespace::list(&lab.0);
         let (core, nodes): (Vec<_>, Vec<_>) =
             all.into_iter().partition(|name| name.ends_with("core"));
-        (
-            namespace::list_pids(&core).len(),
-            namespace::list_pids(&nodes),
-        )
+        (namespace::list_pids(&core).len(), namespace::list_pids(&nodes))
     };
     // Wait until the multicast router and three key servers are running.
     wait_until("the key servers", || idle().0 >= 1 && idle().1.len() == 3);
     up.kill().expect("kill");
     up.wait().expect("wait");
     let (_, running) = idle();
-    assert_eq!(
-        running.len(),
-        3,
-        "key servers outlive the command that started them"
-    );
+    assert_eq!(running.len(), 3, "key servers outlive the command that started them");
 
     let mut second = spawn_lab_up(&lab, binaries.path());
-    assert_eq!(
-        second.wait().expect("wait").code(),
-        Some(2),
-        "the name is taken"
-    );
+    assert_eq!(second.wait().expect("wait").code(), Some(2), "the name is taken");
 
     let (succeeded, text) = run_lab_down(&lab);
     assert!(succeeded && text.contains("is gone"), "{text}");
@@ -295,9 +273,7 @@ fn interrupted_lab_up_cleans_up() {
     let binaries = stub_binaries();
     for signal in [Signal::SIGINT, Signal::SIGHUP] {
         let mut up = spawn_lab_up(&lab, binaries.path());
-        wait_until("processes", || {
-            !namespace::list_pids(&namespace::list(&lab.0)).is_empty()
-        });
+        wait_until("processes", || !namespace::list_pids(&namespace::list(&lab.0)).is_empty());
         let pid = Pid::from_raw(up.id().try_into().expect("a process id"));
         kill(pid, signal).expect("signalled");
         assert_eq!(up.wait().expect("wait").code(), Some(1), "{signal}");
@@ -316,10 +292,7 @@ fn reports_state_file_from_another_version() {
         .output()
         .expect("the plugin runs");
     let stderr = String::from_utf8_lossy(&output.stderr);
-    assert!(
-        stderr.contains("another version of this program"),
-        "{stderr}"
-    );
+    assert!(stderr.contains("another version of this program"), "{stderr}");
 }
 
 #[test]
@@ -329,9 +302,7 @@ fn lab_down_works_without_state_file() {
     let binaries = stub_binaries();
     let mut up = spawn_lab_up(&lab, binaries.path());
     wait_until("the state file", || lab.0.state_file().exists());
-    wait_until("processes", || {
-        !namespace::list_pids(&namespace::list(&lab.0)).is_empty()
-    });
+    wait_until("processes", || !namespace::list_pids(&namespace::list(&lab.0)).is_empty());
     up.kill().expect("kill");
     up.wait().expect("wait");
     // Retry, because processes started by `lab up` may still be writing to the directory.
@@ -358,10 +329,7 @@ fn lab_up_prints_log_and_cleans_up_when_key_server_exits() {
         .expect("the plugin runs");
     let text = String::from_utf8_lossy(&output.stderr);
     assert_eq!(output.status.code(), Some(1), "{text}");
-    assert!(
-        text.contains("exited while") && text.contains("the disk is full"),
-        "{text}"
-    );
+    assert!(text.contains("exited while") && text.contains("the disk is full"), "{text}");
     lab.assert_nothing_is_left();
 }
 

@@ -45,9 +45,7 @@ impl State {
             return Some((200, json!({ "groups": [] })));
         }
         let path = path.split_once("/v1")?.1.split_once('/')?.1;
-        let scoped = path
-            .strip_prefix("namespaces/")
-            .and_then(|it| it.split_once('/'));
+        let scoped = path.strip_prefix("namespaces/").and_then(|it| it.split_once('/'));
         let (namespace, key) = scoped.map_or((None, path), |(name, key)| (Some(name), key));
         if key == "selfsubjectaccessreviews" {
             let resource = body["spec"]["resourceAttributes"]["resource"].as_str()?;
@@ -188,9 +186,7 @@ impl MockCluster {
     fn run(&self, command: &str, expected_code: i32, parts: &[&str]) -> String {
         let mut plugin = Command::new(PLUGIN);
         plugin.args(command.split(' '));
-        plugin
-            .args((!command.contains("namespace")).then_some("namespace"))
-            .arg("shop");
+        plugin.args((!command.contains("namespace")).then_some("namespace")).arg("shop");
         plugin.args((!command.contains("--timeout")).then_some("--timeout=1s"));
         let (code, output, error) =
             run_to_completion(plugin.env("KUBECONFIG", self.server.kubeconfig("")));
@@ -230,11 +226,7 @@ fn unprotect_does_not_cut_pods_off_from_a_namespace_that_refuses_outsiders() {
         start(SERVER, "db", "Inbound", "shop/web", "Migrating"),
     ] {
         let before = lock(&cluster.state).objects.clone();
-        cluster.run(
-            "unprotect",
-            2,
-            &["shop/web to data/db", "Nothing was changed"],
-        );
+        cluster.run("unprotect", 2, &["shop/web to data/db", "Nothing was changed"]);
         assert_eq!(lock(&cluster.state).objects, before);
         cluster.run("unprotect --force", 0, &warning);
     }
@@ -253,10 +245,7 @@ fn release_changes_nothing_without_the_permissions_of_unprotect() {
         let cluster = MockCluster::new();
         cluster.add_sidecar_pod("web", "up");
         let owner = json!({ "apiVersion": "apps/v1", "kind": "StatefulSet", "name": "web", "uid": "1", "controller": true });
-        cluster.set(
-            "pods/web",
-            json!({ "metadata": { "ownerReferences": [owner] } }),
-        );
+        cluster.set("pods/web", json!({ "metadata": { "ownerReferences": [owner] } }));
         lock(&cluster.state).forbidden.push(resource);
         let before = lock(&cluster.state).objects.clone();
         cluster.run("unprotect --now", 2, &[&format!("patch {resource} in")]);
@@ -303,11 +292,7 @@ fn release_skips_unprotected_namespaces_and_names_hosts() {
     let host = json!({ "addresses": ["192.0.2.40/32"], "podNetworks": [], "token": token });
     let spec = json!({ "podSelector": null, "host": host });
     cluster.set("groupmembers/other", json!({ "spec": spec }));
-    let parts = [
-        "`plain` has no member pods",
-        "Releasing shop:",
-        "hosts (other) is dropped",
-    ];
+    let parts = ["`plain` has no member pods", "Releasing shop:", "hosts (other) is dropped"];
     let text = cluster.run("unprotect --now namespace plain", 0, &parts);
     assert!(!text.contains("other namespaces"), "{text}");
     assert!(cluster.get("namespaces/plain")["metadata"]["labels"].is_null());
@@ -362,21 +347,13 @@ fn stateful_sets_restart_first_and_one_at_a_time() {
         "spec": { "replicas": 1 },
         "status": { "observedGeneration": 2, "updatedReplicas": 1, "readyReplicas": 1 },
     });
-    for (kind, name) in [
-        ("DaemonSet", "logs"),
-        ("StatefulSet", "primary"),
-        ("StatefulSet", "standby"),
-    ] {
-        cluster.set(
-            &format!("{}s/{name}", kind.to_lowercase()),
-            rolled_out.clone(),
-        );
+    for (kind, name) in
+        [("DaemonSet", "logs"), ("StatefulSet", "primary"), ("StatefulSet", "standby")]
+    {
+        cluster.set(&format!("{}s/{name}", kind.to_lowercase()), rolled_out.clone());
         cluster.add_sidecar_pod(name, "down");
         let owner = json!({ "apiVersion": "apps/v1", "kind": kind, "name": name, "uid": name, "controller": true });
-        cluster.set(
-            &format!("pods/{name}"),
-            json!({ "metadata": { "ownerReferences": [owner] } }),
-        );
+        cluster.set(&format!("pods/{name}"), json!({ "metadata": { "ownerReferences": [owner] } }));
     }
     let steps = [
         json!({}),
@@ -422,11 +399,7 @@ fn release_lasts_until_unprotect_has_finished() {
     let operator = json!({ "metadata": { "namespace": "getvpn-system" } });
     cluster.set("deployments/getvpn-operator", operator);
     cluster.set("namespaces/getvpn-system", json!({}));
-    cluster.run(
-        "protect",
-        2,
-        &["run `kubectl getvpn unprotect namespace shop`"],
-    );
+    cluster.run("protect", 2, &["run `kubectl getvpn unprotect namespace shop`"]);
     cluster.set_condition("Migrated", "True", "Complete");
     cluster.run("unprotect", 0, &[]);
     let last = (cluster.server.requests.try_iter())
@@ -457,12 +430,8 @@ fn a_closed_output_is_no_success_of_a_command_that_had_more_to_do() {
     let (reader, writer) = std::io::pipe().expect("a pipe");
     drop(reader);
     let mut plugin = Command::new(PLUGIN);
-    plugin
-        .args(["unprotect", "namespace", "shop", "--now"])
-        .stdout(writer);
-    let output = plugin
-        .env("KUBECONFIG", cluster.server.kubeconfig(""))
-        .output();
+    plugin.args(["unprotect", "namespace", "shop", "--now"]).stdout(writer);
+    let output = plugin.env("KUBECONFIG", cluster.server.kubeconfig("")).output();
     assert_eq!(output.expect("it runs").status.code(), Some(1));
 }
 
@@ -470,17 +439,12 @@ fn a_closed_output_is_no_success_of_a_command_that_had_more_to_do() {
 fn uninstall_names_what_it_cannot_unprotect_and_changes_nothing() {
     let cluster = MockCluster::new();
     let link = json!({ "name": "east", "networks": ["10.245.0.0/16"], "addresses": ["192.0.2.1:1"], "caBundle": "" });
-    cluster.set(
-        "getvpngroups/all",
-        json!({ "spec": { "groupID": 7, "links": [link] } }),
-    );
+    cluster.set("getvpngroups/all", json!({ "spec": { "groupID": 7, "links": [link] } }));
     let token = json!({ "sha256": "", "expiryTime": "2026-01-01T00:00:00Z" });
     let host =
         json!({ "addresses": ["192.0.2.7/32"], "podNetworks": ["10.244.0.0/16"], "token": token });
-    cluster.set(
-        "groupmembers/db",
-        json!({ "spec": { "groupRef": { "name": "all" }, "host": host } }),
-    );
+    cluster
+        .set("groupmembers/db", json!({ "spec": { "groupRef": { "name": "all" }, "host": host } }));
     cluster.add_node_pod("web", "up");
     let assert_refused = |parts: &[&str]| {
         let before = lock(&cluster.state).objects.clone();
@@ -488,17 +452,10 @@ fn uninstall_names_what_it_cannot_unprotect_and_changes_nothing() {
         plugin.args(["uninstall", "--yes"]);
         let (code, _, error) =
             run_to_completion(plugin.env("KUBECONFIG", cluster.server.kubeconfig("")));
-        assert!(
-            code == 2 && parts.iter().all(|part| error.contains(part)),
-            "{error}"
-        );
+        assert!(code == 2 && parts.iter().all(|part| error.contains(part)), "{error}");
         assert_eq!(lock(&cluster.state).objects, before);
     };
-    assert_refused(&[
-        "link remove",
-        "member remove db -n shop",
-        "unprotect namespace shop --now",
-    ]);
+    assert_refused(&["link remove", "member remove db -n shop", "unprotect namespace shop --now"]);
     cluster.mark_released();
     assert_refused(&["no node agent has released shop/web"]);
 }

@@ -20,10 +20,7 @@ const NODE_AGENT_SECTION: &str = "
 ";
 
 fn main() -> std::io::Result<()> {
-    fs::write(
-        "charts/getvpn/templates/rbac/operator.yaml",
-        render_template(),
-    )?;
+    fs::write("charts/getvpn/templates/rbac/operator.yaml", render_template())?;
     fs::write("docs/reference/rbac.md", render_reference_page())
 }
 
@@ -87,20 +84,13 @@ fn render_template() -> String {
 }
 
 fn render_role(role: &Role<'_>) -> String {
-    let kind = if role.is_cluster_role {
-        "ClusterRole"
-    } else {
-        "Role"
-    };
+    let kind = if role.is_cluster_role { "ClusterRole" } else { "Role" };
     let mut metadata = format!("metadata:\n  name: {}\n", role.name);
     if !role.is_cluster_role {
         let _ = writeln!(metadata, "  namespace: {{{{ {} }}}}", role.namespace);
     }
     let root = role.root;
-    let _ = writeln!(
-        metadata,
-        "  {{{{- include \"getvpn.metadata\" {root} | nindent 2 }}}}"
-    );
+    let _ = writeln!(metadata, "  {{{{- include \"getvpn.metadata\" {root} | nindent 2 }}}}");
     let account = format!("{{{{ include \"getvpn.serviceAccountName\" {root} }}}}");
     let release = if root == "$" { "$.Release" } else { ".Release" };
     format!(
@@ -117,11 +107,7 @@ fn render_rules(scope: Scope) -> String {
     let mut text = String::new();
     for rule in RULES.iter().filter(|rule| rule.scope == scope) {
         let _ = writeln!(text, "  # {}.", capitalize(rule.reason));
-        let _ = writeln!(
-            text,
-            "  - apiGroups:\n      - {}",
-            quote_if_needed(rule.group)
-        );
+        let _ = writeln!(text, "  - apiGroups:\n      - {}", quote_if_needed(rule.group));
         write_yaml_list(&mut text, "resources", rule.resources);
         if !rule.names.is_empty() {
             write_yaml_list(&mut text, "resourceNames", rule.names);
@@ -139,19 +125,12 @@ fn write_yaml_list(text: &mut String, field: &str, items: &[&str]) {
 }
 
 fn quote_if_needed(word: &str) -> String {
-    if word.is_empty() || word == "*" {
-        format!("\"{word}\"")
-    } else {
-        word.to_owned()
-    }
+    if word.is_empty() || word == "*" { format!("\"{word}\"") } else { word.to_owned() }
 }
 
 fn capitalize(sentence: &str) -> String {
     let mut letters = sentence.chars();
-    letters
-        .next()
-        .map(|first| first.to_uppercase().chain(letters).collect())
-        .unwrap_or_default()
+    letters.next().map(|first| first.to_uppercase().chain(letters).collect()).unwrap_or_default()
 }
 
 fn render_reference_page() -> String {
@@ -169,14 +148,8 @@ fn render_reference_page() -> String {
     );
     for (scope, title) in [
         (Scope::Watched, "In every watched namespace"),
-        (
-            Scope::AllNamespaces,
-            "For the whole cluster, when all namespaces are watched",
-        ),
-        (
-            Scope::Groups,
-            "In the namespaces of `groupNamespaces`, or else in every watched one",
-        ),
+        (Scope::AllNamespaces, "For the whole cluster, when all namespaces are watched"),
+        (Scope::Groups, "In the namespaces of `groupNamespaces`, or else in every watched one"),
         (Scope::Cluster, "For the whole cluster"),
         (Scope::Own, "In the operator's own namespace"),
     ] {
@@ -193,24 +166,12 @@ fn render_reference_page() -> String {
 
 fn render_table_row(rule: &Rule) -> String {
     let code = |words: &[&str]| {
-        words
-            .iter()
-            .map(|word| format!("`{word}`"))
-            .collect::<Vec<_>>()
-            .join(", ")
+        words.iter().map(|word| format!("`{word}`")).collect::<Vec<_>>().join(", ")
     };
-    let group = if rule.group.is_empty() {
-        "core".to_owned()
-    } else {
-        format!("`{}`", rule.group)
-    };
+    let group = if rule.group.is_empty() { "core".to_owned() } else { format!("`{}`", rule.group) };
     let mut resources = code(rule.resources);
     if !rule.names.is_empty() {
         let _ = write!(resources, " named {}", code(rule.names));
     }
-    format!(
-        "| {group} | {resources} | {} | {} |",
-        code(rule.verbs),
-        capitalize(rule.reason)
-    )
+    format!("| {group} | {resources} | {} | {} |", code(rule.verbs), capitalize(rule.reason))
 }

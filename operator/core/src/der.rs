@@ -20,17 +20,13 @@ pub fn sign_with_exact_issuer<E: Error + 'static>(
     sign: impl FnOnce(&[u8]) -> Result<Vec<u8>, E>,
 ) -> Result<Vec<u8>, Box<dyn Error>> {
     let split = |der: &[u8]| {
-        yasna::parse_der(der, |reader| {
-            reader.collect_sequence_of(|item| item.read_der())
-        })
-        .map_err(|error| error.to_string())
+        yasna::parse_der(der, |reader| reader.collect_sequence_of(|item| item.read_der()))
+            .map_err(|error| error.to_string())
     };
     let join = |fields: &[Vec<u8>]| {
         yasna::construct_der(|writer| {
             writer.write_sequence(|items| {
-                fields
-                    .iter()
-                    .for_each(|field| items.next().write_der(field))
+                fields.iter().for_each(|field| items.next().write_der(field))
             });
         })
     };

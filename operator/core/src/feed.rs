@@ -100,11 +100,7 @@ impl AdmittedWorkload {
         Some(Self {
             workload: Arc::clone(workload),
             is_let_go: admitted.accepted.is_empty() && admissions.stops_encrypting(workload),
-            groups: admitted
-                .accepted
-                .into_iter()
-                .map(to_group_and_step)
-                .collect(),
+            groups: admitted.accepted.into_iter().map(to_group_and_step).collect(),
             withdrawn_groups: (admitted.withdrawn.iter())
                 .map(|(group, _)| GroupKey::from_group(group).to_string())
                 .collect(),
@@ -123,10 +119,7 @@ impl AdmittedWorkload {
 }
 
 fn to_group_and_step(member: &GroupMember) -> (String, MigrationStep) {
-    (
-        GroupKey::from_member(member).to_string(),
-        current_step(member),
-    )
+    (GroupKey::from_member(member).to_string(), current_step(member))
 }
 
 /// Returns whether the node's `Ready` condition is true.
@@ -151,35 +144,22 @@ fn build_host_port_mappings(pod: &Pod) -> Vec<(String, PortMapping)> {
     let hosts = pod.status.iter().flat_map(|it| &it.host_ips).flatten();
     let declared = all_containers(pod).flat_map(|it| &it.ports).flatten();
     let ports = declared.filter_map(|port| {
-        let (host_port, container_port) = (
-            port_number(port.host_port?)?,
-            port_number(port.container_port)?,
-        );
+        let (host_port, container_port) =
+            (port_number(port.host_port?)?, port_number(port.container_port)?);
         let protocol = parse_protocol(port.protocol.as_deref())?;
-        let host_ip = port
-            .host_ip
-            .as_ref()
-            .and_then(|it| it.parse::<IpAddr>().ok());
+        let host_ip = port.host_ip.as_ref().and_then(|it| it.parse::<IpAddr>().ok());
         let hosts = hosts.clone().filter_map(|it| it.ip.parse::<IpAddr>().ok());
         let hosts =
             hosts.filter(|host| host_ip.is_none_or(|it| it.is_unspecified() || it == *host));
-        let endpoints = pod_ip_addresses(pod)
-            .into_iter()
-            .map(|it| SocketAddr::new(it, container_port).into());
+        let endpoints =
+            pod_ip_addresses(pod).into_iter().map(|it| SocketAddr::new(it, container_port).into());
         let port = PortMapping {
-            frontends: hosts
-                .map(|host| Frontend::new(protocol, Some(host), host_port))
-                .collect(),
+            frontends: hosts.map(|host| Frontend::new(protocol, Some(host), host_port)).collect(),
             endpoints: endpoints.collect(),
         };
-        Some((
-            fingerprint::hash_hex(&(&pod.metadata.uid, protocol, host_port, host_ip)),
-            port,
-        ))
+        Some((fingerprint::hash_hex(&(&pod.metadata.uid, protocol, host_port, host_ip)), port))
     });
-    ports
-        .filter(|(_, port)| !port.frontends.is_empty())
-        .collect()
+    ports.filter(|(_, port)| !port.frontends.is_empty()).collect()
 }
 
 impl ClusterState {
@@ -188,9 +168,7 @@ impl ClusterState {
         let members = self.namespaces.values().flat_map(|it| &it.pods);
         // A pod without a group may be in one whose GroupMember is not indexed yet.
         let members = members.filter(|member| !member.groups.is_empty());
-        let all = members
-            .map(|member| &member.workload)
-            .chain(&self.outsiders);
+        let all = members.map(|member| &member.workload).chain(&self.outsiders);
         all.map(AsRef::as_ref).filter(|pod| {
             pod.holds_addresses()
                 && !pod.is_terminating
@@ -236,10 +214,7 @@ impl ClusterState {
                     || (service.endpoints.is_empty() && service.ports.keys().any(led_to_members));
                 if targets_members {
                     ports.extend(service.ports.iter().map(|(key, port)| {
-                        (
-                            key.as_str(),
-                            import(key).map_or(Cow::Borrowed(port), Cow::Owned),
-                        )
+                        (key.as_str(), import(key).map_or(Cow::Borrowed(port), Cow::Owned))
                     }));
                     continue;
                 }

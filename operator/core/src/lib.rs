@@ -8,11 +8,7 @@
 // Forbid I/O and clock access in this crate. `clippy.toml` lists the disallowed APIs.
 #![cfg_attr(
     not(test),
-    forbid(
-        clippy::disallowed_macros,
-        clippy::disallowed_methods,
-        clippy::disallowed_types
-    )
+    forbid(clippy::disallowed_macros, clippy::disallowed_methods, clippy::disallowed_types)
 )]
 
 pub mod cluster;

@@ -71,9 +71,7 @@ pub fn list(group: &GetVpnGroup) -> &[LinkStatus] {
 
 /// Returns the links that the group's members know.
 pub fn list_active(group: &GetVpnGroup) -> impl Iterator<Item = &LinkStatus> {
-    list(group)
-        .iter()
-        .filter(|link| link.progress.step.is_some())
+    list(group).iter().filter(|link| link.progress.step.is_some())
 }
 
 /// Returns whether the link to `site` ends without steps once `spec.links` lacks it.
@@ -103,10 +101,7 @@ pub fn is_link_group(group: &GetVpnGroup) -> bool {
 }
 
 pub fn scope(link: &LinkStatus) -> Scope {
-    Scope::new(
-        parse_networks(&link.site.networks),
-        parse_networks(&link.link.networks),
-    )
+    Scope::new(parse_networks(&link.site.networks), parse_networks(&link.link.networks))
 }
 
 pub fn runs_key_servers(link: &LinkStatus) -> bool {
@@ -160,10 +155,7 @@ pub fn describe_wait(site: &str) -> String {
 /// because the members of a linked cluster then drop their packets.
 pub fn list_connections(member: &GroupMember, group: &GetVpnGroup) -> Vec<String> {
     let is_linked = |edge: &Edge| {
-        list_active(group).any(|link| {
-            edge.peer
-                .starts_with(&qualify_workload(&link.link.name, ""))
-        })
+        list_active(group).any(|link| edge.peer.starts_with(&qualify_workload(&link.link.name, "")))
     };
     let traffic = member.status.iter().flat_map(|status| &status.traffic);
     let edges = (traffic.flat_map(|traffic| &traffic.edges)).filter(|edge| {

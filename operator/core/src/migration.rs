@@ -107,10 +107,7 @@ impl MigrationPlanner<'_> {
             return self.build_status_for_step(step, Some(step));
         };
         let blockers = blockers();
-        let wait = |reason| MigrationStatus {
-            waiting_for: Some(reason),
-            ..current.clone()
-        };
+        let wait = |reason| MigrationStatus { waiting_for: Some(reason), ..current.clone() };
         let is_monitoring = step == InboundOptional && step < goal;
         if let failure @ Some(_) = blockers.failure.filter(|_| is_monitoring) {
             return match self.spec.on_failure == OnFailure::RollBack && from < step {
@@ -119,11 +116,7 @@ impl MigrationPlanner<'_> {
                     last_handled_retry: Some(self.retry_hash()),
                     ..self.build_status_for_step(InboundOnly, Some(from))
                 },
-                false => MigrationStatus {
-                    failure,
-                    waiting_for: None,
-                    ..current.clone()
-                },
+                false => MigrationStatus { failure, waiting_for: None, ..current.clone() },
             };
         }
         if current.failure.is_some() {
@@ -134,18 +127,13 @@ impl MigrationPlanner<'_> {
         // Wait until all members have confirmed the current step. Skip the wait when going back
         // from `Strict`. The only effect of that change is that members accept connections from
         // non-members again.
-        if let Some(reason) = blockers
-            .not_applied
-            .filter(|_| (step != Strict || goal == Strict) && !is_cancelled)
+        if let Some(reason) =
+            blockers.not_applied.filter(|_| (step != Strict || goal == Strict) && !is_cancelled)
         {
             return wait(reason);
         }
         if step == goal {
-            return MigrationStatus {
-                from: None,
-                waiting_for: None,
-                ..current.clone()
-            };
+            return MigrationStatus { from: None, waiting_for: None, ..current.clone() };
         }
         if step < goal {
             let hold = self.spec.hold_seconds;
@@ -212,22 +200,15 @@ pub fn build_migration_conditions(status: &MigrationStatus) -> Vec<ConditionUpda
             format!("members are at {step:?}"),
         )];
     }
-    let reason = status
-        .waiting_for
-        .as_deref()
-        .unwrap_or("sending the step to the members");
+    let reason = status.waiting_for.as_deref().unwrap_or("sending the step to the members");
     let code = match reason {
         REHEARSAL_PASSED_MESSAGE => REASON_REHEARSAL_PASSED,
         _ if reason.starts_with(REHEARSAL_FAILED_PREFIX) => REASON_REHEARSAL_FAILED,
         _ if step >= Bidirectional && !status.held_back.is_empty() => REASON_HELD_BACK,
         _ => REASON_MIGRATING,
     };
-    let mut updates = vec![ConditionUpdate::new(
-        CONDITION_MIGRATED,
-        false,
-        code,
-        format!("{step:?}: {reason}"),
-    )];
+    let mut updates =
+        vec![ConditionUpdate::new(CONDITION_MIGRATED, false, code, format!("{step:?}: {reason}"))];
     updates
         .extend((reason == PAUSED_MESSAGE).then(|| {
             ConditionUpdate::new(CONDITION_PAUSED, true, REASON_MIGRATION_PAUSED, reason)

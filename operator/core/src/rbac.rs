@@ -50,34 +50,15 @@ pub const SERVING_CERT_SECRET_NAME: &str = "getvpn-operator-serving";
 
 /// The API groups and resources of the network plugins' own policies.
 pub const PLUGIN_POLICY_RESOURCES: [(&str, &[&str]); 6] = [
-    (
-        "crd.projectcalico.org",
-        &["globalnetworkpolicies", "networkpolicies"],
-    ),
-    (
-        "projectcalico.org",
-        &["globalnetworkpolicies", "networkpolicies"],
-    ),
-    (
-        "cilium.io",
-        &["ciliumclusterwidenetworkpolicies", "ciliumnetworkpolicies"],
-    ),
-    (
-        "crd.antrea.io",
-        &["clusternetworkpolicies", "networkpolicies"],
-    ),
+    ("crd.projectcalico.org", &["globalnetworkpolicies", "networkpolicies"]),
+    ("projectcalico.org", &["globalnetworkpolicies", "networkpolicies"]),
+    ("cilium.io", &["ciliumclusterwidenetworkpolicies", "ciliumnetworkpolicies"]),
+    ("crd.antrea.io", &["clusternetworkpolicies", "networkpolicies"]),
     (
         "policy.networking.k8s.io",
-        &[
-            "adminnetworkpolicies",
-            "baselineadminnetworkpolicies",
-            "clusternetworkpolicies",
-        ],
+        &["adminnetworkpolicies", "baselineadminnetworkpolicies", "clusternetworkpolicies"],
     ),
-    (
-        "networking.k8s.aws",
-        &["applicationnetworkpolicies", "clusternetworkpolicies"],
-    ),
+    ("networking.k8s.aws", &["applicationnetworkpolicies", "clusternetworkpolicies"]),
 ];
 
 const fn list_plugin_policies((group, resources): (&'static str, &'static [&'static str])) -> Rule {
@@ -124,11 +105,7 @@ pub const RULES: &[Rule] = &[
     Rule {
         scope: Scope::Watched,
         group: "getvpn.dev",
-        resources: &[
-            "getvpngroups/status",
-            "securityassociations/status",
-            "groupmembers/status",
-        ],
+        resources: &["getvpngroups/status", "securityassociations/status", "groupmembers/status"],
         names: &[],
         verbs: &["patch"],
         reason: "writes the status of these resources",
@@ -177,10 +154,7 @@ pub const RULES: &[Rule] = &[
     Rule {
         scope: Scope::AllNamespaces,
         group: "admissionregistration.k8s.io",
-        resources: &[
-            "mutatingwebhookconfigurations",
-            "validatingwebhookconfigurations",
-        ],
+        resources: &["mutatingwebhookconfigurations", "validatingwebhookconfigurations"],
         names: &[],
         verbs: &["list"],
         reason: "finds webhooks in protected namespaces that must admit getvpn's own pods",
@@ -326,10 +300,7 @@ pub const RULES: &[Rule] = &[
     Rule {
         scope: Scope::Cluster,
         group: "certificates.k8s.io",
-        resources: &[
-            "certificatesigningrequests/approval",
-            "certificatesigningrequests/status",
-        ],
+        resources: &["certificatesigningrequests/approval", "certificatesigningrequests/status"],
         names: &[],
         verbs: &["patch"],
         reason: "approves, denies and signs requests for its own signer; the next rule excludes all other signers",
@@ -452,15 +423,9 @@ mod tests {
                 assert!(!item.contains('*'), "{rule:?}");
             }
             let forbidden = ["escalate", "bind", "impersonate", "deletecollection"];
-            assert!(
-                !rule.verbs.iter().any(|verb| forbidden.contains(verb)),
-                "{rule:?}"
-            );
+            assert!(!rule.verbs.iter().any(|verb| forbidden.contains(verb)), "{rule:?}");
             let secrets = rule.resources.contains(&"secrets");
-            let reads_many = rule
-                .verbs
-                .iter()
-                .any(|verb| ["list", "watch"].contains(verb));
+            let reads_many = rule.verbs.iter().any(|verb| ["list", "watch"].contains(verb));
             assert!(!(secrets && reads_many), "{rule:?}");
             assert!(!rule.reason.is_empty(), "{rule:?}");
         }
@@ -475,17 +440,9 @@ mod tests {
 
     #[test]
     fn roles_contain_every_rule_once() {
-        let scopes = [
-            Scope::Watched,
-            Scope::Groups,
-            Scope::Own,
-            Scope::Cluster,
-            Scope::AllNamespaces,
-        ];
-        let all: usize = scopes
-            .into_iter()
-            .map(|scope| policy_rules(scope).len())
-            .sum();
+        let scopes =
+            [Scope::Watched, Scope::Groups, Scope::Own, Scope::Cluster, Scope::AllNamespaces];
+        let all: usize = scopes.into_iter().map(|scope| policy_rules(scope).len()).sum();
         assert_eq!(all, RULES.len());
     }
 }

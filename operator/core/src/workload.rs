@@ -94,10 +94,7 @@ impl Workload {
             true if uses_node_agent(&pod) => Kind::OnNode,
             true => Kind::Sidecar,
         };
-        let names_members = [
-            labels::GROUP_MEMBERS_ANNOTATION,
-            labels::INJECTED_ANNOTATION,
-        ];
+        let names_members = [labels::GROUP_MEMBERS_ANNOTATION, labels::INJECTED_ANNOTATION];
         let annotations = (pod.metadata.annotations.iter().flatten())
             .filter(|(key, _)| names_members.contains(&key.as_str()))
             .map(|(key, value)| (key.clone(), value.clone()));
@@ -124,10 +121,7 @@ impl Workload {
         if kind != Kind::Outsider {
             trim::trim_member_pod(&mut pod);
         }
-        let phase = pod
-            .status
-            .as_ref()
-            .and_then(|status| status.phase.as_deref());
+        let phase = pod.status.as_ref().and_then(|status| status.phase.as_deref());
         let is_kept = has_sidecar(&pod) || uses_node_agent(&pod) || identity.role().is_some();
         Self {
             identity,
@@ -206,18 +200,13 @@ impl Identity {
     }
 
     pub fn pod_labels(&self) -> PodLabels<'_> {
-        PodLabels {
-            labels: &self.labels,
-            annotations: &self.annotations,
-        }
+        PodLabels { labels: &self.labels, annotations: &self.annotations }
     }
 
     /// Returns the GroupMembers that select the pod, or that its member was injected for.
     pub fn group_members<'a>(&self, members: &SelectorIndex<'a>) -> Vec<&'a GroupMember> {
         match self.kind {
-            Kind::Outsider => members
-                .members_for_pod(self.pod_labels())
-                .unwrap_or_default(),
+            Kind::Outsider => members.members_for_pod(self.pod_labels()).unwrap_or_default(),
             Kind::Sidecar | Kind::OnNode => group_members_for_labels(self.pod_labels(), members),
             Kind::Host => Vec::from_iter(members.get(&self.name)),
         }
@@ -226,11 +215,7 @@ impl Identity {
 
 /// See [`Workload::has_lost_sandbox`].
 pub fn has_lost_sandbox(pod: &Pod) -> bool {
-    let mut conditions = pod
-        .status
-        .iter()
-        .flat_map(|status| &status.conditions)
-        .flatten();
+    let mut conditions = pod.status.iter().flat_map(|status| &status.conditions).flatten();
     conditions.any(|condition| condition.type_ == SANDBOX_CONDITION && condition.status == "False")
 }
 
@@ -241,8 +226,6 @@ fn last_start_time(pod: &Pod) -> i64 {
         .filter_map(|it| it.last_transition_time.as_ref());
     let containers = (status().flat_map(|it| &it.container_statuses).flatten())
         .filter_map(|it| it.state.as_ref()?.running.as_ref()?.started_at.as_ref());
-    let times = sandbox
-        .chain(containers)
-        .chain(&pod.metadata.creation_timestamp);
+    let times = sandbox.chain(containers).chain(&pod.metadata.creation_timestamp);
     times.map(|it| it.0.as_second()).max().unwrap_or_default()
 }

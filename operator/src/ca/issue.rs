@@ -127,9 +127,7 @@ impl Ca {
 
     /// Shortens `lifetime`, so that a certificate expires no later than the CA.
     pub fn limit_lifetime(&self, lifetime: Duration, now: Duration) -> Duration {
-        lifetime.min(Duration::from_secs(
-            self.not_after.saturating_sub(now.as_secs()),
-        ))
+        lifetime.min(Duration::from_secs(self.not_after.saturating_sub(now.as_secs())))
     }
 
     /// Issues a certificate for a newly generated key. Fails with [`IssuanceError::Rcgen`] if a DNS
@@ -166,10 +164,7 @@ impl Ca {
         let issued =
             self.issue_certificate(&subject, usage, lifetime, runtime::clock::since_epoch())?;
         let chain = pem::parse_certificates(issued.certificate.as_bytes(), "tls.crt")?;
-        Ok((
-            chain,
-            pem::parse_private_key(issued.key.as_bytes(), "tls.key")?,
-        ))
+        Ok((chain, pem::parse_private_key(issued.key.as_bytes(), "tls.key")?))
     }
 
     /// Signs a CSR (PKCS#10, PEM) whose only subject alternative name is the DNS name `identity`.
@@ -282,10 +277,9 @@ fn build_end_entity_params(
     parameters.use_authority_key_identifier_extension = true;
     parameters.key_usages = vec![KeyUsagePurpose::DigitalSignature];
     parameters.extended_key_usages = match usage {
-        CertificateUsage::Peer => vec![
-            ExtendedKeyUsagePurpose::ServerAuth,
-            ExtendedKeyUsagePurpose::ClientAuth,
-        ],
+        CertificateUsage::Peer => {
+            vec![ExtendedKeyUsagePurpose::ServerAuth, ExtendedKeyUsagePurpose::ClientAuth]
+        }
         CertificateUsage::Client => vec![ExtendedKeyUsagePurpose::ClientAuth],
         CertificateUsage::Server => vec![ExtendedKeyUsagePurpose::ServerAuth],
     };
@@ -344,10 +338,7 @@ mod tests {
             &["*.wan.member.getvpn"],
             &["10.0.0.1"],
         ] {
-            assert!(
-                matches!(sign(names), Err(IssuanceError::NameMismatch { .. })),
-                "{names:?}"
-            );
+            assert!(matches!(sign(names), Err(IssuanceError::NameMismatch { .. })), "{names:?}");
         }
     }
 

@@ -56,9 +56,7 @@ impl IkeIssuers {
     /// match, and a renewed CA can have the same name and key.
     pub fn trust_bundle(&self) -> String {
         let trusted = self.roles.trusted.iter().rev();
-        trusted
-            .map(|index| self.cas[*index].certificate())
-            .collect()
+        trusted.map(|index| self.cas[*index].certificate()).collect()
     }
 
     /// Returns those of its `records` that are still trusted.
@@ -113,11 +111,7 @@ impl CaStore {
         let mut records = parse_records(&name, stored.as_ref())?;
         let is_changed = records.last().is_none_or(|last| last.pem != pem);
         if is_changed {
-            records.push(Record {
-                since: now.as_secs(),
-                pem,
-                trusted_until: None,
-            });
+            records.push(Record { since: now.as_secs(), pem, trusted_until: None });
         }
         let count = records.len();
         match self.get(namespace, group).await {
@@ -151,11 +145,8 @@ impl CaStore {
             let parameters = PatchParams::default();
             return (self.secrets.patch(&name, &parameters, &patch).await).map(drop);
         }
-        let mut secret = Secret {
-            type_: Some(SECRET_TYPE.to_owned()),
-            data: Some(data),
-            ..Secret::default()
-        };
+        let mut secret =
+            Secret { type_: Some(SECRET_TYPE.to_owned()), data: Some(data), ..Secret::default() };
         secret.metadata.name = Some(name);
         secret.metadata.labels = Some(labels::for_group(group));
         let created = self.secrets.create(&PostParams::default(), &secret).await;
@@ -164,10 +155,7 @@ impl CaStore {
 }
 
 fn to_invalid_secret(name: &str, cause: &dyn ToString) -> CaError {
-    CaError::InvalidCaSecret {
-        secret: name.to_owned(),
-        cause: cause.to_string(),
-    }
+    CaError::InvalidCaSecret { secret: name.to_owned(), cause: cause.to_string() }
 }
 
 fn parse_records(name: &str, secret: Option<&Secret>) -> Result<Vec<Record>, CaError> {
@@ -194,11 +182,7 @@ fn resolve(name: &str, records: &[Record], own: &Arc<Ca>, now: u64) -> Result<Ik
     }));
     // The group's own lifetime may have been longer when its members last renewed.
     let roles = assign_roles(&periods, MAX_MEMBER_CERTIFICATE_LIFETIME_SECONDS, now);
-    Ok(IkeIssuers {
-        cas,
-        periods,
-        roles,
-    })
+    Ok(IkeIssuers { cas, periods, roles })
 }
 
 #[cfg(test)]

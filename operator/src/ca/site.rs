@@ -39,12 +39,8 @@ impl CaStore {
             }
         };
         let read = |entry| read_secret_entry(&secret, entry).unwrap_or_default();
-        Ca::load(&read(IKE_CA_CERTIFICATE_ENTRY), &read(IKE_CA_KEY_ENTRY)).map_err(|error| {
-            CaError::InvalidCaSecret {
-                secret: name,
-                cause: error.to_string(),
-            }
-        })
+        Ca::load(&read(IKE_CA_CERTIFICATE_ENTRY), &read(IKE_CA_KEY_ENTRY))
+            .map_err(|error| CaError::InvalidCaSecret { secret: name, cause: error.to_string() })
     }
 
     /// Certifies the key in `request` under the site's name for the member `identity`.
@@ -71,10 +67,7 @@ fn generate_secret(
     let common_name = format!("IKE authority of site {site}");
     let (certificate, key) =
         Ca::generate_for_domain(&common_name, Some(link::site_domain(site)), now)?;
-    let entries = [
-        (IKE_CA_CERTIFICATE_ENTRY, &certificate),
-        (IKE_CA_KEY_ENTRY, &key),
-    ];
+    let entries = [(IKE_CA_CERTIFICATE_ENTRY, &certificate), (IKE_CA_KEY_ENTRY, &key)];
     let mut secret = Secret {
         type_: Some(SECRET_TYPE.to_owned()),
         immutable: Some(true),
@@ -123,9 +116,7 @@ mod tests {
     fn only_a_ca_that_is_limited_to_its_site_is_accepted() {
         let generate = |domain: Option<&str>| {
             let now = runtime::clock::since_epoch();
-            Ca::generate_for_domain("test", domain.map(str::to_owned), now)
-                .expect("a CA")
-                .0
+            Ca::generate_for_domain("test", domain.map(str::to_owned), now).expect("a CA").0
         };
         let east = generate(Some("east.site.getvpn"));
         assert!(is_site_ca(&east, "east.site.getvpn"));

@@ -75,10 +75,8 @@ impl ClusterCache {
     pub(crate) fn start(client: &Client, arguments: &Arguments, tasks: &mut JoinSet<()>) -> Self {
         let scopes = namespaces_to_watch(arguments);
         let all = watcher::Config::default();
-        let managed = watcher::Config::default().labels(&format!(
-            "app.kubernetes.io/managed-by={}",
-            labels::FIELD_MANAGER
-        ));
+        let managed = watcher::Config::default()
+            .labels(&format!("app.kubernetes.io/managed-by={}", labels::FIELD_MANAGER));
         let for_signer =
             watcher::Config::default().fields(&format!("spec.signerName={}", signer::SIGNER));
         let addresses = ClusterAddresses::from_env();
@@ -94,41 +92,19 @@ impl ClusterCache {
         let plugin_policies = PluginPolicyCache::new(client, &index);
         tasks.spawn(plugin_policies.clone().poll());
 
-        let mut watches = IndexWatches {
-            index: &index,
-            tasks,
-            required: Vec::new(),
-        };
-        let groups = watches.start(
-            ObjectKind::Group,
-            &scopes,
-            namespaced_api(client),
-            Object::Group,
-        );
+        let mut watches = IndexWatches { index: &index, tasks, required: Vec::new() };
+        let groups =
+            watches.start(ObjectKind::Group, &scopes, namespaced_api(client), Object::Group);
         let associations = watches.start(
             ObjectKind::Association,
             &scopes,
             namespaced_api(client),
             Object::Association,
         );
-        let members = watches.start(
-            ObjectKind::Member,
-            &scopes,
-            namespaced_api(client),
-            Object::Member,
-        );
-        let pods = watches.start(
-            ObjectKind::Pod,
-            &scopes,
-            namespaced_api(client),
-            Object::Pod,
-        );
-        watches.start(
-            ObjectKind::Service,
-            &scopes,
-            namespaced_api(client),
-            Object::Service,
-        );
+        let members =
+            watches.start(ObjectKind::Member, &scopes, namespaced_api(client), Object::Member);
+        let pods = watches.start(ObjectKind::Pod, &scopes, namespaced_api(client), Object::Pod);
+        watches.start(ObjectKind::Service, &scopes, namespaced_api(client), Object::Service);
         watches.start(
             ObjectKind::EndpointSlice,
             &scopes,
@@ -141,22 +117,12 @@ impl ClusterCache {
             namespaced_api(client),
             Object::NetworkPolicy,
         );
-        watches.start(
-            ObjectKind::Node,
-            &[None],
-            |_| Api::all(client.clone()),
-            Object::Node,
-        );
+        watches.start(ObjectKind::Node, &[None], |_| Api::all(client.clone()), Object::Node);
         let namespaces = arguments.watch_namespaces.is_empty().then(|| {
             let wrap = |namespace: Box<PartialObjectMeta<_>>| {
                 Object::Namespace(Box::new(namespace.metadata))
             };
-            watches.start(
-                ObjectKind::Namespace,
-                &[None],
-                |_| Api::all(client.clone()),
-                wrap,
-            )
+            watches.start(ObjectKind::Namespace, &[None], |_| Api::all(client.clone()), wrap)
         });
         let mut required = watches.required;
 
@@ -199,9 +165,7 @@ impl ClusterCache {
     /// Returns whether every watch has completed its initial list in `namespace`. Until then, a
     /// cache miss does not prove that an object is absent.
     pub fn is_namespace_synced(&self, namespace: &str) -> bool {
-        self.required
-            .iter()
-            .all(|watch| watch.is_namespace_synced(namespace))
+        self.required.iter().all(|watch| watch.is_namespace_synced(namespace))
             && (self.stateful_sets.sync_state.is_namespace_synced(namespace)
                 || !self.stateful_sets.covers(namespace))
     }
@@ -229,10 +193,8 @@ impl ClusterCache {
     /// Returns an error message if the sidecar's `resources` violate a ResourceQuota or LimitRange
     /// in `namespace`.
     pub fn find_quota_conflict(&self, namespace: &str, resources: &Resources) -> Option<String> {
-        let (quotas, ranges) = (
-            self.quotas.in_namespace(namespace),
-            self.limit_ranges.in_namespace(namespace),
-        );
+        let (quotas, ranges) =
+            (self.quotas.in_namespace(namespace), self.limit_ranges.in_namespace(namespace));
         operator_core::pods::injection::find_quota_conflict(resources, &quotas, &ranges)
             .filter(|_| self.limit_ranges.sync_state.is_namespace_synced(namespace))
     }

@@ -35,12 +35,7 @@ pub async fn fetch_live_resources(
         list_in_effect(client, namespace),
         list_in_effect(client, namespace),
     )?;
-    Ok(NamespaceResources {
-        groups,
-        associations,
-        members,
-        ..NamespaceResources::default()
-    })
+    Ok(NamespaceResources { groups, associations, members, ..NamespaceResources::default() })
 }
 
 pub(crate) async fn list_in_effect<K: NamespacedResource>(
@@ -64,14 +59,10 @@ pub fn cached_key_servers(
     namespace: &str,
     group: &str,
 ) -> ObservedKeyServers {
-    let set = cache
-        .stateful_sets
-        .get(namespace, &names::key_server_set_name(group));
+    let set = cache.stateful_sets.get(namespace, &names::key_server_set_name(group));
     let selector = labels::for_key_server_pods(group);
     cache.index.read(|view| {
-        let pods = view
-            .pods(Selection::Role(namespace, labels::ROLE_KEY_SERVER))
-            .into_iter();
+        let pods = view.pods(Selection::Role(namespace, labels::ROLE_KEY_SERVER)).into_iter();
         let own = pods.filter(|pod| labels::contains_all(&pod.labels, &selector));
         ObservedKeyServers::new(
             group,
@@ -93,10 +84,7 @@ pub async fn fetch_live_key_servers(
     let name = names::key_server_set_name(group);
     let parameters = by_name(&name)
         // Use the same label filter as the watch, so that a third-party StatefulSet is ignored.
-        .labels(&format!(
-            "app.kubernetes.io/managed-by={}",
-            labels::FIELD_MANAGER
-        ));
+        .labels(&format!("app.kubernetes.io/managed-by={}", labels::FIELD_MANAGER));
     let sets = sets
         .list(&parameters)
         .await
@@ -108,12 +96,7 @@ pub async fn fetch_live_key_servers(
         .await
         .api_context(|| format!("list the pods of {namespace}/{name}"))?;
     let set = sets.items.first();
-    Ok(ObservedKeyServers::new(
-        group,
-        set,
-        &pods.items,
-        BTreeMap::new(),
-    ))
+    Ok(ObservedKeyServers::new(group, set, &pods.items, BTreeMap::new()))
 }
 
 /// Fetches the existing PVCs of a group's key servers.
@@ -162,11 +145,7 @@ pub async fn check_pvc_ownership(
             });
         }
     }
-    if conflicts.is_empty() {
-        Ok(())
-    } else {
-        Err(Error::NameConflict(conflicts))
-    }
+    if conflicts.is_empty() { Ok(()) } else { Err(Error::NameConflict(conflicts)) }
 }
 
 /// Infers the number of key servers from a group's PVCs. The result is the highest pod ordinal plus

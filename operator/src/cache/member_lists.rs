@@ -30,9 +30,7 @@ impl MemberLists {
         let key = (namespace.to_owned(), group.to_owned());
         let mut all = self.rows.write().unwrap_or_else(PoisonError::into_inner);
         let digest = |rows: &RegisteredMembers| {
-            rows.iter()
-                .map(|(name, row)| (name.clone(), row.missed_rekeys > 0))
-                .collect::<Vec<_>>()
+            rows.iter().map(|(name, row)| (name.clone(), row.missed_rekeys > 0)).collect::<Vec<_>>()
         };
         let before = match &rows {
             Some(rows) => all.insert(key, rows.clone()),

@@ -26,11 +26,7 @@ pub struct PluginPolicyCache {
 
 impl PluginPolicyCache {
     pub(super) fn new(client: &Client, index: &SharedIndex) -> Self {
-        Self {
-            client: client.clone(),
-            index: index.clone(),
-            scanned_at: Arc::default(),
-        }
+        Self { client: client.clone(), index: index.clone(), scanned_at: Arc::default() }
     }
 
     /// Scans unless a scan has started within the last `max_age`.
@@ -49,8 +45,7 @@ impl PluginPolicyCache {
                 ),
             }
         }
-        self.index
-            .update(|index| index.set_plugin_policies(scan.finish()));
+        self.index.update(|index| index.set_plugin_policies(scan.finish()));
         *scanned_at = Some(started_at);
         Ok(())
     }

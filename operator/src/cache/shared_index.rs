@@ -17,10 +17,7 @@ use tokio::sync::{oneshot, watch};
 pub(crate) const DEBOUNCE_INTERVAL: Duration = Duration::from_millis(100);
 
 pub(crate) fn now() -> Now {
-    Now {
-        instant: clock::now(),
-        since_epoch: clock::since_epoch(),
-    }
+    Now { instant: clock::now(), since_epoch: clock::since_epoch() }
 }
 
 /// Clones share the index. No function that is passed to it may call it again.
@@ -177,10 +174,7 @@ pub(crate) struct Reader {
 
 impl Reader {
     pub(crate) fn new(index: &SharedIndex) -> Self {
-        Self {
-            index: index.clone(),
-            reads: Mutex::default(),
-        }
+        Self { index: index.clone(), reads: Mutex::default() }
     }
 
     pub(crate) fn read<T>(&self, decide: impl FnOnce(&View<'_>) -> T) -> T {

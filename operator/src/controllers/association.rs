@@ -35,16 +35,12 @@ pub(super) async fn reconcile(
     let namespace_validation = &results.validation;
     let own_rejection = namespace_validation.rejection("SecurityAssociation", &name);
     let group = object.spec.group_ref.name.as_str();
-    let validation = namespace_validation
-        .find_group_validation(group)
-        .map(|validation| &validation.outcome);
+    let validation =
+        namespace_validation.find_group_validation(group).map(|validation| &validation.outcome);
     let outcome = match (own_rejection, validation, results.policies.get(group)) {
         (Some(rejection), ..) => AssociationOutcome::Rejected(rejection),
         (_, Some(Ok(validated)), Some(Ok(policy))) => {
-            let own = validated
-                .warnings
-                .iter()
-                .filter(|(object_name, _)| *object_name == name);
+            let own = validated.warnings.iter().filter(|(object_name, _)| *object_name == name);
             let warnings = own.map(|(_, message)| message.clone()).collect();
             let needs_roster = object.spec.rules.iter().any(|rule| rule.between.is_some());
             let too_old = needs_roster.then(|| {

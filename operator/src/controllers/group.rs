@@ -121,17 +121,10 @@ async fn clean_up_deleted_group(
 ) -> Result<Action, Error> {
     let (namespace, name) = (group.namespace().unwrap_or_default(), group.name_any());
     state.context.ca_store.delete(&namespace, &name).await?;
-    state
-        .key_servers
-        .remove_credentials(&namespace, &name)
-        .await;
+    state.key_servers.remove_credentials(&namespace, &name).await;
     state.member_lists.update(&namespace, &name, None);
     state.remove_group_state(&namespace, &name);
-    tracing::info!(
-        namespace,
-        group = name,
-        "deleted the CAs of the deleted group"
-    );
+    tracing::info!(namespace, group = name, "deleted the CAs of the deleted group");
     Ok(Action::await_change())
 }
 
@@ -141,11 +134,8 @@ async fn apply_group(
     reader: &Reader,
 ) -> Result<Action, Error> {
     let (namespace, name) = (group.namespace().unwrap_or_default(), group.name_any());
-    let mut group_state = state.load_group_state(
-        &namespace,
-        &name,
-        group.uid().as_deref().unwrap_or_default(),
-    );
+    let mut group_state =
+        state.load_group_state(&namespace, &name, group.uid().as_deref().unwrap_or_default());
     let reconciliation = Reconciliation {
         group,
         state,
@@ -206,17 +196,11 @@ impl Reconciliation<'_> {
             return Ok(Action::requeue(FAST_POLL_INTERVAL));
         };
         self.collect_validation_errors(validation, objects);
-        let mut set = self
-            .reconcile_key_servers(validation, objects, group_state)
-            .await;
+        let mut set = self.reconcile_key_servers(validation, objects, group_state).await;
         self.check_enrolment_config_map();
-        let admitted = self
-            .reader
-            .read(|view| groups::authorized_namespaces(view, self.group));
+        let admitted = self.reader.read(|view| groups::authorized_namespaces(view, self.group));
         let policy = self.resolve_desired_policy(results, admitted.as_ref());
-        let access = self
-            .reader
-            .read(|view| link_planner::find_access(view, self.group));
+        let access = self.reader.read(|view| link_planner::find_access(view, self.group));
         let mut policy = links::restrict_policy(self.group, policy, access.as_ref());
         if !self.paused
             && let Err(error) =
@@ -229,19 +213,11 @@ impl Reconciliation<'_> {
             networks::apply_step_to_policy(policy.to_mut(), migration.step);
             // Refetch the member list while the group migrates between plaintext and encryption.
             // The next step depends on which members have acknowledged the latest rekey.
-            group_state
-                .last_member_listing
-                .take_if(|_| migration.from.is_some());
+            group_state.last_member_listing.take_if(|_| migration.from.is_some());
         }
         let policy = policy.as_deref();
-        let desired = DesiredGroup {
-            policy,
-            namespaces: admitted.as_ref(),
-            link: access.as_ref(),
-        };
-        let synced = self
-            .push_policy(validation, desired, &mut set, group_state)
-            .await;
+        let desired = DesiredGroup { policy, namespaces: admitted.as_ref(), link: access.as_ref() };
+        let synced = self.push_policy(validation, desired, &mut set, group_state).await;
         let rows = synced.rows.as_deref();
         let members = self.count_members(rows, group_state);
         let member_lists = &self.state.member_lists;
@@ -253,9 +229,8 @@ impl Reconciliation<'_> {
         }
         let selectors =
             build_status_pod_selectors(objects.members.iter().map(AsRef::as_ref), self.name);
-        let is_migrating = self
-            .write_status(validation, policy, &set, &synced, members, selectors)
-            .await?;
+        let is_migrating =
+            self.write_status(validation, policy, &set, &synced, members, selectors).await?;
         if let Some(message) = self.transient_error {
             return Err(Error::Transient(message));
         }
@@ -266,13 +241,11 @@ impl Reconciliation<'_> {
             return Err(Error::Stalled(message));
         }
         let is_idle = matches!(set.step, Some(RolloutStep::Done) | None) && !is_migrating;
-        Ok(Action::requeue(with_jitter(
-            match (is_idle, link::list(self.group)) {
-                (false, _) => FAST_POLL_INTERVAL,
-                (true, []) => POLL_INTERVAL,
-                (true, _) => LINKED_POLL_INTERVAL,
-            },
-        )))
+        Ok(Action::requeue(with_jitter(match (is_idle, link::list(self.group)) {
+            (false, _) => FAST_POLL_INTERVAL,
+            (true, []) => POLL_INTERVAL,
+            (true, _) => LINKED_POLL_INTERVAL,
+        })))
     }
 
     /// `rows` is `None` if the key servers did not respond.
@@ -281,31 +254,22 @@ impl Reconciliation<'_> {
         rows: Option<&RegisteredMembers>,
         group_state: &mut CachedGroupState,
     ) -> MemberCounts {
-        let (mut counts, mut identities) = self
-            .reader
-            .read(|view| groups::count_members(view, self.group, rows));
+        let (mut counts, mut identities) =
+            self.reader.read(|view| groups::count_members(view, self.group, rows));
         if let Some(rows) = rows {
             group_state.members_by_key_server.clear();
             for row in rows.values() {
-                *group_state
-                    .members_by_key_server
-                    .entry(row.key_server.clone())
-                    .or_default() += 1;
+                *group_state.members_by_key_server.entry(row.key_server.clone()).or_default() += 1;
             }
-            group_state
-                .pod_identities
-                .retain(|identity| rows.contains_key(identity));
+            group_state.pod_identities.retain(|identity| rows.contains_key(identity));
         }
         group_state.pod_identities.append(&mut identities);
-        counts
-            .by_key_server
-            .clone_from(&group_state.members_by_key_server);
+        counts.by_key_server.clone_from(&group_state.members_by_key_server);
         counts
     }
 
     fn mark_stalled(&mut self, reason: &'static str, message: String) {
-        self.failure
-            .get_or_insert(PermanentFailure { reason, message });
+        self.failure.get_or_insert(PermanentFailure { reason, message });
     }
 
     fn collect_validation_errors(
@@ -323,8 +287,7 @@ impl Reconciliation<'_> {
         {
             let (_, rejected) = find_groups_sharing_key_servers(host, &objects.groups);
             let rejected = rejected.into_iter();
-            self.rejections
-                .extend(rejected.filter(|rejected| rejected.name == self.name));
+            self.rejections.extend(rejected.filter(|rejected| rejected.name == self.name));
         }
     }
 
@@ -385,10 +348,7 @@ impl Reconciliation<'_> {
                 name: ENROLMENT_CONFIG_MAP.to_owned(),
                 group: None,
             }]);
-            self.mark_stalled(
-                error.stalled_reason().unwrap_or_default(),
-                error.to_string(),
-            );
+            self.mark_stalled(error.stalled_reason().unwrap_or_default(), error.to_string());
         }
     }
 
@@ -432,10 +392,7 @@ impl Reconciliation<'_> {
         let (state, observed) = (self.state, &mut set.observed);
         // First remove deleted groups from the key servers. A leftover group would block a new
         // group with the same name.
-        if let Some(host) = validation
-            .host
-            .filter(|_| !self.uses_key_servers_of_another_group())
-        {
+        if let Some(host) = validation.host.filter(|_| !self.uses_key_servers_of_another_group()) {
             admin_sync::remove_stale_groups(
                 state,
                 self.namespace,
@@ -477,10 +434,8 @@ impl Reconciliation<'_> {
         let validated = validation.outcome.as_ref().ok();
         let rejections = validated.map_or(&[][..], |validated| &validated.rejections);
         let warnings = validated.into_iter().flat_map(|it| &it.warnings);
-        let admission_warnings = set
-            .admission_warnings
-            .iter()
-            .filter(|(object, _)| object == self.name);
+        let admission_warnings =
+            set.admission_warnings.iter().filter(|(object, _)| object == self.name);
         let warnings: Vec<_> = admission_warnings.chain(warnings).cloned().collect();
         let host = validation.host.and_then(|host| {
             let key_servers = host.spec.key_servers.as_ref()?;
@@ -534,9 +489,7 @@ impl Reconciliation<'_> {
         let previous = group.status.as_ref();
         if status::write_if_changed(context, group, previous, &status, "GetVpnGroup").await? {
             let previous = previous.cloned().unwrap_or_default();
-            self.state
-                .publish_events(group, build_status_change_events(&previous, &status))
-                .await;
+            self.state.publish_events(group, build_status_change_events(&previous, &status)).await;
         }
         Ok(status::migration_requeue_delay(
             networks::migration_status(group),

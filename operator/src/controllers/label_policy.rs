@@ -44,17 +44,14 @@ async fn apply_strict_copy(context: &Context) -> kube::Result<()> {
     let Some(policy) = api.get_opt(LABEL_POLICY).await? else {
         return Ok(());
     };
-    let webhook = Api::all(context.client.clone())
-        .get_opt(WEBHOOK_CONFIGURATIONS[0])
-        .await?;
+    let webhook = Api::all(context.client.clone()).get_opt(WEBHOOK_CONFIGURATIONS[0]).await?;
     let members = context.cache.members.all();
     let desired =
         build_strict_label_policy(&policy, webhook.as_ref(), members.iter().map(AsRef::as_ref));
     let existing = api.get_opt(STRICT_LABEL_POLICY).await?;
     if existing.is_none_or(|it| it.spec != desired.spec) {
         let parameters = PatchParams::apply(labels::FIELD_MANAGER).force();
-        api.patch(STRICT_LABEL_POLICY, &parameters, &Patch::Apply(&desired))
-            .await?;
+        api.patch(STRICT_LABEL_POLICY, &parameters, &Patch::Apply(&desired)).await?;
     }
     Ok(())
 }

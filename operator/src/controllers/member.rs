@@ -170,15 +170,11 @@ async fn write_status(
     let previous = member.status.as_ref();
     if status::write_if_changed(&state.context, member, previous, status, "GroupMember").await? {
         let previous = previous.cloned().unwrap_or_default();
-        state
-            .publish_events(member, build_status_change_events(&previous, status))
-            .await;
+        state.publish_events(member, build_status_change_events(&previous, status)).await;
     }
     let delay = match status.leaving == member.leaving() {
         true => status::migration_requeue_delay(member.migration(), status.migration.as_ref()),
         false => Some(status::NEXT_STEP_DELAY),
     };
-    Ok(Action::requeue(
-        delay.unwrap_or_else(|| with_jitter(resync_interval)),
-    ))
+    Ok(Action::requeue(delay.unwrap_or_else(|| with_jitter(resync_interval))))
 }

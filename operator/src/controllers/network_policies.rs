@@ -19,16 +19,11 @@ pub(super) async fn reconcile_companions(context: Context, applier: Applier) {
         port: context.arguments.enrolment_listen.port(),
     };
     let reconcile = |namespace: String| async move {
-        let (plan, reads) = context
-            .cache
-            .index
-            .track(|view| plan_companions(view, &namespace, operator));
+        let (plan, reads) =
+            context.cache.index.track(|view| plan_companions(view, &namespace, operator));
         let mut errors = Vec::new();
         for (companion, existing) in plan.desired {
-            match applier
-                .apply_if_changed(&companion, existing.as_ref())
-                .await
-            {
+            match applier.apply_if_changed(&companion, existing.as_ref()).await {
                 // Leave a user's NetworkPolicy with the same name untouched.
                 Ok(_) | Err(Error::NameConflict(_)) => {}
                 Err(error) => errors.push(error),
@@ -40,19 +35,10 @@ pub(super) async fn reconcile_companions(context: Context, applier: Applier) {
             let deleted =
                 kube_requests::delete(&api, &name, policy.uid, DeleteParams::default()).await;
             errors.extend(
-                deleted
-                    .api_context(|| format!("delete NetworkPolicy {namespace}/{name}"))
-                    .err(),
+                deleted.api_context(|| format!("delete NetworkPolicy {namespace}/{name}")).err(),
             );
         }
-        (
-            reads,
-            (!errors.is_empty()).then(|| log_errors_and_choose_delay(&errors)),
-        )
+        (reads, (!errors.is_empty()).then(|| log_errors_and_choose_delay(&errors)))
     };
-    context
-        .cache
-        .index
-        .for_each_changed_namespace(reconcile)
-        .await;
+    context.cache.index.for_each_changed_namespace(reconcile).await;
 }

@@ -58,11 +58,7 @@ pub(super) async fn protect_namespaces(context: Context) {
             if labels::get(&namespace.metadata, labels::NAMESPACE_INJECTION_LABEL)
                 == Some(labels::INJECTION_PROTECT)
                 && namespace.metadata.deletion_timestamp.is_none()
-                && context
-                    .cache
-                    .members
-                    .get(&name, DEFAULT_GROUP_MEMBER_NAME)
-                    .is_none()
+                && context.cache.members.get(&name, DEFAULT_GROUP_MEMBER_NAME).is_none()
             {
                 deleted.remove(&name);
                 errors.extend(protect_namespace(&context, &namespace).await.err());
@@ -87,11 +83,7 @@ pub(super) fn log_errors_and_choose_delay(errors: &[Error]) -> Duration {
     for error in errors {
         tracing::warn!(%error, "cannot update the resources of a protected namespace; retrying");
     }
-    if errors.is_empty() {
-        RESYNC_INTERVAL
-    } else {
-        RETRY_INTERVAL
-    }
+    if errors.is_empty() { RESYNC_INTERVAL } else { RETRY_INTERVAL }
 }
 
 async fn protect_namespace(
@@ -142,12 +134,7 @@ async fn protect_namespace(
         let [group, association] = plan.build_group_manifests(&names, has_class, &uid);
         // Create the SecurityAssociation only if it is missing. An earlier attempt may have created
         // it and then failed.
-        if context
-            .cache
-            .associations
-            .get(operator_namespace, DEFAULT_GROUP_NAME)
-            .is_none()
-        {
+        if context.cache.associations.get(operator_namespace, DEFAULT_GROUP_NAME).is_none() {
             create_resource::<SecurityAssociation>(context, association).await?;
         }
         create_resource::<GetVpnGroup>(context, group).await?;
@@ -156,10 +143,9 @@ async fn protect_namespace(
     match create_resource::<GroupMember>(context, plan.build_group_member_manifest(&name)).await {
         // Ignore a 409 (AlreadyExists) error. The previous reconcile created the GroupMember, and
         // the cache is stale.
-        Err(Error::Kubernetes {
-            source: kube::Error::Api(status),
-            ..
-        }) if status.code == 409 => Ok(()),
+        Err(Error::Kubernetes { source: kube::Error::Api(status), .. }) if status.code == 409 => {
+            Ok(())
+        }
         result => result,
     }
 }
@@ -173,10 +159,7 @@ async fn publish_problems(
 ) {
     let mut subject = namespace.clone();
     subject.metadata.namespace = Some(namespace.name_any());
-    context
-        .events
-        .log_and_publish(&subject, message, "Protect", &problems.join(". "))
-        .await;
+    context.events.log_and_publish(&subject, message, "Protect", &problems.join(". ")).await;
 }
 
 /// Reports the webhook cycles of namespaces in which a GroupMember selects all pods. A webhook may
@@ -198,10 +181,8 @@ pub(super) async fn report_webhook_cycles(context: Context) {
             RequiredWebhooks::default()
         });
         for member in members {
-            let (name, group) = (
-                member.namespace().unwrap_or_default(),
-                GroupKey::from_member(&member),
-            );
+            let (name, group) =
+                (member.namespace().unwrap_or_default(), GroupKey::from_member(&member));
             let cycles =
                 find_webhook_cycles(&context, &webhooks, &name, (group.namespace, group.name));
             if let Some(namespace) = namespaces.get_cluster_scoped(&name)
@@ -251,10 +232,7 @@ fn find_webhook_cycles(
 /// Removes a deleted namespace from the default group's `allowedNamespaces`. Otherwise a recreated
 /// namespace would inherit access to the group.
 async fn remove_from_allowed_namespaces(context: &Context, namespace: &str) -> Result<(), Error> {
-    let group = context
-        .cache
-        .groups
-        .get(&context.arguments.namespace, DEFAULT_GROUP_NAME);
+    let group = context.cache.groups.get(&context.arguments.namespace, DEFAULT_GROUP_NAME);
     patch_group(
         context,
         group.and_then(|it| namespace_protection::build_disallow_namespace_patch(&it, namespace)),

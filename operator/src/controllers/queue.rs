@@ -44,11 +44,7 @@ pub(super) struct WorkQueue<K: StaticResource> {
 
 impl<K: StaticResource> Default for WorkQueue<K> {
     fn default() -> Self {
-        Self {
-            senders: Mutex::default(),
-            followed: Mutex::default(),
-            batch: Mutex::default(),
-        }
+        Self { senders: Mutex::default(), followed: Mutex::default(), batch: Mutex::default() }
     }
 }
 
@@ -107,10 +103,9 @@ impl<K: StaticResource> WorkQueue<K> {
     pub(super) fn subscribe(&self) -> QueueReceiver<K> {
         let (sender, receiver) = unbounded_channel();
         lock(&self.senders).push(sender);
-        Box::pin(futures::stream::unfold(
-            receiver,
-            |mut receiver| async move { receiver.recv().await.map(|reference| (reference, receiver)) },
-        ))
+        Box::pin(futures::stream::unfold(receiver, |mut receiver| async move {
+            receiver.recv().await.map(|reference| (reference, receiver))
+        }))
     }
 }
 
@@ -156,10 +151,7 @@ impl WorkQueues {
         loop {
             self.batched.notified().await;
             let pods = index.read(|view| {
-                view.identities(Selection::All)
-                    .iter()
-                    .filter(|pod| pod.is_member_pod())
-                    .count()
+                view.identities(Selection::All).iter().filter(|pod| pod.is_member_pod()).count()
             });
             let delay =
                 MIN_BATCH_DELAY.max(BATCH_DELAY_PER_POD * u32::try_from(pods).unwrap_or(u32::MAX));
@@ -168,11 +160,7 @@ impl WorkQueues {
             self.associations.push_batch(Duration::ZERO).await;
             // In a large cluster, a burst of status updates would slow down the API server.
             self.members
-                .push_batch(if delay > MIN_BATCH_DELAY {
-                    delay
-                } else {
-                    Duration::ZERO
-                })
+                .push_batch(if delay > MIN_BATCH_DELAY { delay } else { Duration::ZERO })
                 .await;
         }
     }
@@ -208,21 +196,13 @@ mod tests {
         };
         let changes = async {
             let (_, reads) = index.track(|view| {
-                (
-                    view.pods(Selection::Namespace("wan")).len(),
-                    view.is_released("wan"),
-                )
+                (view.pods(Selection::Namespace("wan")).len(), view.is_released("wan"))
             });
-            queues
-                .groups
-                .follow(ObjectRef::new("voice").within("wan"), reads);
+            queues.groups.follow(ObjectRef::new("voice").within("wan"), reads);
             queues.wake();
             let start = Instant::now();
             for name in ["a", "b", "c"] {
-                apply(Object::Pod(Box::new(Pod {
-                    metadata: metadata(name),
-                    ..Pod::default()
-                })));
+                apply(Object::Pod(Box::new(Pod { metadata: metadata(name), ..Pod::default() })));
             }
             groups.next().await;
             assert_eq!(start.elapsed(), MIN_BATCH_DELAY);

@@ -105,9 +105,7 @@ impl ControllerState {
         let events = &self.context.events;
         for event in pending_events {
             let message = messages::message_for_reason(event.reason);
-            events
-                .log_and_publish(object, message, event.action, &event.note)
-                .await;
+            events.log_and_publish(object, message, event.action, &event.note).await;
         }
     }
 
@@ -123,10 +121,7 @@ impl ControllerState {
         let cached = group_states.get(&(namespace.to_owned(), group.to_owned()));
         match cached {
             Some(group_state) if group_state.uid == uid => group_state.clone(),
-            _ => CachedGroupState {
-                uid: uid.to_owned(),
-                ..CachedGroupState::default()
-            },
+            _ => CachedGroupState { uid: uid.to_owned(), ..CachedGroupState::default() },
         }
     }
 

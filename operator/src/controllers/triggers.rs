@@ -18,11 +18,7 @@ use crate::k8s::watch_store::{self, WatchEvent, WatchStore};
 /// Spawns the watch event listeners on `tasks`.
 pub(super) fn start(context: &Context, queues: &Arc<WorkQueues>, tasks: &mut JoinSet<()>) {
     let cache = &context.cache;
-    let mut listeners = WatchListenerSpawner {
-        stores: cache,
-        queues,
-        tasks,
-    };
+    let mut listeners = WatchListenerSpawner { stores: cache, queues, tasks };
     listeners.watch_user_managed_objects(&cache.groups, &queues.groups);
     listeners.watch_user_managed_objects(&cache.associations, &queues.associations);
     listeners.watch_user_managed_objects(&cache.members, &queues.members);
@@ -54,9 +50,7 @@ fn enqueue_members_in_namespace<K: StaticResource>(
     event: WatchEvent<K>,
 ) {
     let namespace = event.object().namespace().unwrap_or_default();
-    queues
-        .members
-        .push_all(cache.members.in_namespace(&namespace));
+    queues.members.push_all(cache.members.in_namespace(&namespace));
 }
 
 /// Hashes the fields that users and finalizers change, ignoring the status.
@@ -113,7 +107,6 @@ impl WatchListenerSpawner<'_> {
             Some(received) => handler(&queues, &cache, received),
             None => queues.enqueue_all(&cache),
         };
-        self.tasks
-            .spawn(watch_store::for_each_event(receiver, on_event));
+        self.tasks.spawn(watch_store::for_each_event(receiver, on_event));
     }
 }

@@ -107,10 +107,7 @@ impl AuthenticatedPod {
             supports_links: watch.supports_links,
             follows_feed: true,
         };
-        Ok(Self {
-            key: key.clone(),
-            request,
-        })
+        Ok(Self { key: key.clone(), request })
     }
 
     /// Waits until the Pod status has an IP address.
@@ -206,10 +203,7 @@ pub(super) async fn authenticate_subscriber(
     enrolment: &EnrolmentState,
     headers: &HeaderMap,
 ) -> Result<AuthenticatedSubscriber, EnrolmentError> {
-    let (context, user) = (
-        &enrolment.context,
-        authenticate_user(enrolment, headers).await?,
-    );
+    let (context, user) = (&enrolment.context, authenticate_user(enrolment, headers).await?);
     match node_name_from_agent_token(&user, &context.arguments.namespace) {
         Some(node) => Ok(AuthenticatedSubscriber::Agent(node)),
         None => AuthenticatedPod::from_authenticated_user(context, user, headers)
@@ -251,18 +245,12 @@ async fn resolve_pod_for_agent(
         return Err(not_node_agent_error());
     }
     let reported_addresses = headers.get(POD_ADDRESSES).and_then(|it| it.to_str().ok());
-    Ok((
-        key,
-        fill_missing_pod_ips(pod, reported_addresses.unwrap_or_default()),
-    ))
+    Ok((key, fill_missing_pod_ips(pod, reported_addresses.unwrap_or_default())))
 }
 
 /// Returns the node name from a node agent's token claims, or `None` if `user` is not a node agent.
 fn node_name_from_agent_token(user: &UserInfo, namespace: &str) -> Option<String> {
-    let account = format!(
-        "{SERVICE_ACCOUNT_PREFIX}{namespace}:{}",
-        node_member::SERVICE_ACCOUNT
-    );
+    let account = format!("{SERVICE_ACCOUNT_PREFIX}{namespace}:{}", node_member::SERVICE_ACCOUNT);
     let nodes = user.extra.as_ref()?.get(NODE_NAME_CLAIM)?;
     (user.username.as_ref() == Some(&account)).then(|| nodes.first().cloned())?
 }
@@ -272,9 +260,7 @@ fn node_name_from_agent_token(user: &UserInfo, namespace: &str) -> Option<String
 /// The Pod status has no IPs until the containers start, but the pod must enrol earlier.
 fn fill_missing_pod_ips(mut pod: Arc<Workload>, addresses: &str) -> Arc<Workload> {
     if pod.addresses.is_empty() {
-        let reported = addresses
-            .split(',')
-            .filter_map(|address| address.parse().ok());
+        let reported = addresses.split(',').filter_map(|address| address.parse().ok());
         Arc::make_mut(&mut pod).identity.addresses = reported.collect();
     }
     pod
@@ -305,9 +291,11 @@ async fn review_token(
         })?;
     let status = response.status.unwrap_or_default();
     if status.authenticated != Some(true) {
-        return Err(invalid_token_error(status.error.unwrap_or_else(|| {
-            "the API server did not authenticate this token".to_owned()
-        })));
+        return Err(invalid_token_error(
+            status
+                .error
+                .unwrap_or_else(|| "the API server did not authenticate this token".to_owned()),
+        ));
     }
     let mut audiences = status.audiences.iter().flatten();
     if !audiences.any(|audience| audience == TOKEN_AUDIENCE) {
@@ -319,10 +307,7 @@ async fn review_token(
 
 fn pod_from_token_claims(user: &UserInfo) -> Option<PodName> {
     let claim = |name: &str| user.extra.as_ref()?.get(name)?.first().cloned();
-    let account = user
-        .username
-        .as_ref()?
-        .strip_prefix(SERVICE_ACCOUNT_PREFIX)?;
+    let account = user.username.as_ref()?.strip_prefix(SERVICE_ACCOUNT_PREFIX)?;
     Some(PodName {
         namespace: account.split_once(':')?.0.to_owned(),
         name: claim(POD_NAME_CLAIM)?,
@@ -419,10 +404,7 @@ mod tests {
         assert_eq!(node(agent, &[]), None);
         let other = "system:serviceaccount:shop:getvpn-node-agent";
         assert_eq!(node(other, &on), None);
-        assert_eq!(
-            node("system:serviceaccount:getvpn-system:default", &on),
-            None
-        );
+        assert_eq!(node("system:serviceaccount:getvpn-system:default", &on), None);
     }
 
     #[test]

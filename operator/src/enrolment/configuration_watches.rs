@@ -75,9 +75,7 @@ impl ConfigurationWatches {
             };
             let result = result.await.map(Box::new).map_err(Into::into);
             if let Some(queue) = queue.upgrade() {
-                let _ = queue
-                    .send(encode(&Response::Configured { pod: uid, result }))
-                    .await;
+                let _ = queue.send(encode(&Response::Configured { pod: uid, result })).await;
             }
         });
         self.pods.insert(pod.uid.clone(), (pod, task));
@@ -93,8 +91,7 @@ impl ConfigurationWatches {
             tokio::time::sleep(RESTART_TIMEOUT).await;
             let index = &context.cache.index;
             if index.read(|view| {
-                view.pod(&pod.namespace, &pod.name)
-                    .is_some_and(|pod| owner.runs_member_of(pod))
+                view.pod(&pod.namespace, &pod.name).is_some_and(|pod| owner.runs_member_of(pod))
             }) {
                 index.update(|index| index.record_exit(&pod, left_at, clock::now()));
             }

@@ -58,14 +58,11 @@ impl AuthenticatedHost {
             .ok_or_else(|| invalid_token_error("this port serves only hosts"))?;
         let member = find_member(context, &name)?;
         let mut hash = fingerprint(token.as_bytes());
-        let read = enrolment
-            .review_limiter
-            .run_with_permit(host_records::read_binding(context, &name));
+        let read =
+            enrolment.review_limiter.run_with_permit(host_records::read_binding(context, &name));
         let mut bound = read.await?.map_err(to_unavailable)?;
         if let Some(next) = hash_next_token(headers, &name)?
-            && bound
-                .as_ref()
-                .is_some_and(|bound| *bound == hash || *bound == next)
+            && bound.as_ref().is_some_and(|bound| *bound == hash || *bound == next)
         {
             if next != hash {
                 let rebound = host_records::rebind(context, &name, &hash, &next).await;
@@ -84,9 +81,7 @@ impl AuthenticatedHost {
                 host_records::add_finalizer(context, &member, &name)
                     .await
                     .map_err(to_unavailable)?;
-                bound = host_records::bind(context, &name, &hash)
-                    .await
-                    .map_err(to_unavailable)?;
+                bound = host_records::bind(context, &name, &hash).await.map_err(to_unavailable)?;
             }
             if bound.as_ref() != Some(&hash) {
                 let (reason, message) = match bound {
@@ -99,10 +94,7 @@ impl AuthenticatedHost {
                         "the token has expired; repeat `kubectl getvpn member add`",
                     ),
                 };
-                context
-                    .events
-                    .log_and_publish(&*member, &JOIN_REFUSED, "Join", message)
-                    .await;
+                context.events.log_and_publish(&*member, &JOIN_REFUSED, "Join", message).await;
                 return Err(EnrolmentError::forbidden(reason, message));
             }
         }
@@ -133,9 +125,7 @@ impl AuthenticatedHost {
     /// Restores the finalizer, which `kubectl replace` removes.
     pub(super) async fn ensure_finalizer(&self, context: &Context) -> Result<(), EnrolmentError> {
         let member = self.member(context)?;
-        host_records::add_finalizer(context, &member, &self.name)
-            .await
-            .map_err(to_unavailable)
+        host_records::add_finalizer(context, &member, &self.name).await.map_err(to_unavailable)
     }
 }
 
@@ -162,9 +152,8 @@ fn find_member(context: &Context, name: &HostName) -> Result<Arc<GroupMember>, E
             "TokenReplaced",
             "the host's GroupMember has another token; join with that one",
         )),
-        None => Err(EnrolmentError::forbidden(
-            REMOVED_REASON,
-            "the host's GroupMember does not exist",
-        )),
+        None => {
+            Err(EnrolmentError::forbidden(REMOVED_REASON, "the host's GroupMember does not exist"))
+        }
     }
 }

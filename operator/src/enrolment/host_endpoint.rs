@@ -53,11 +53,9 @@ async fn join(
         .as_ref()
         .filter(|it| Some(it.observed_generation) == member.metadata.generation);
     let ready = status.and_then(|it| find_condition(&it.conditions, CONDITION_READY));
-    Ok(Json(ready.map_or_else(JoinResponse::default, |it| {
-        JoinResponse {
-            ready: it.status == "True",
-            message: it.message.clone(),
-        }
+    Ok(Json(ready.map_or_else(JoinResponse::default, |it| JoinResponse {
+        ready: it.status == "True",
+        message: it.message.clone(),
     })))
 }
 
@@ -83,15 +81,8 @@ async fn enrol(
         Ok(response)
     };
     let response = issue.await;
-    log_and_count_request(
-        &enrolment,
-        "enrol",
-        Some(&host.key),
-        response.as_ref().err(),
-    );
-    let accepted = headers
-        .contains_key(NEXT_TOKEN)
-        .then_some([(NEXT_TOKEN, "true")]);
+    log_and_count_request(&enrolment, "enrol", Some(&host.key), response.as_ref().err());
+    let accepted = headers.contains_key(NEXT_TOKEN).then_some([(NEXT_TOKEN, "true")]);
     Ok((accepted, Json(response?)).into_response())
 }
 
@@ -122,10 +113,7 @@ async fn subscribe(
             ));
         }
         let (uid, namespace) = (host.key.uid.clone(), host.key.namespace.clone());
-        Ok((
-            StreamOwner::Host(host),
-            Subscriber::Sidecar { uid, namespace },
-        ))
+        Ok((StreamOwner::Host(host), Subscriber::Sidecar { uid, namespace }))
     })
     .await
 }

@@ -29,9 +29,7 @@ pub(super) async fn serve_state(
             let (state, reads) = index.track(|view| build_state(view, &client, &request));
             let mut state = state?;
             if let Some(state) = &mut state {
-                state
-                    .ca_bundle
-                    .clone_from(&enrolment.identity.borrow().ca_bundle);
+                state.ca_bundle.clone_from(&enrolment.identity.borrow().ca_bundle);
             }
             let revision = fingerprint::hash_hex(&state);
             if revision != request.revision {
@@ -51,9 +49,7 @@ fn build_state(
 ) -> Result<Option<SiteState>, EnrolmentError> {
     // The caller would take a missing link for a removed one.
     if !view.is_listed(&view.options().namespace) {
-        return Err(EnrolmentError::service_unavailable(
-            "the operator is starting",
-        ));
+        return Err(EnrolmentError::service_unavailable("the operator is starting"));
     }
     let mut links = list_accepted(view).into_iter();
     let found =
@@ -75,8 +71,6 @@ fn verify_client(link: &LinkStatus, client: &HttpClientInfo) -> anyhow::Result<(
     let roots = Arc::new(runtime::tls::build_root_store(parse_peer_cas(link)?)?);
     let verifier =
         WebPkiClientVerifier::builder_with_provider(roots, runtime::tls::crypto_provider());
-    verifier
-        .build()?
-        .verify_client_cert(certificate, &[], UnixTime::now())?;
+    verifier.build()?.verify_client_cert(certificate, &[], UnixTime::now())?;
     Ok(())
 }

@@ -32,20 +32,9 @@ pub(super) async fn long_poll_membership_changes(
         log_and_count_request(&enrolment, "watch", None, Some(rejection))
     })?;
     let context = &enrolment.context;
-    for failure in running
-        .start_failures
-        .iter()
-        .take(StartFailure::MAX_PER_REQUEST)
-    {
-        let PodName {
-            namespace,
-            name,
-            uid,
-        } = &failure.pod;
-        let pod = context
-            .cache
-            .index
-            .read(|view| view.pod(namespace, name).cloned());
+    for failure in running.start_failures.iter().take(StartFailure::MAX_PER_REQUEST) {
+        let PodName { namespace, name, uid } = &failure.pod;
+        let pod = context.cache.index.read(|view| view.pod(namespace, name).cloned());
         if let Some(pod) = pod.filter(|pod| pod.node.as_ref() == Some(&node) && pod.uid == *uid) {
             (enrolment.pod_events).report_start_failure(&context.events, &pod, failure);
         }
@@ -84,9 +73,7 @@ async fn next_changes(context: &Context, node: &str, mut running: Vec<PodName>) 
             let confirm = |(pod, current): (_, kube::Result<_>)| {
                 confirm_joining(pod, current.ok()??, &members)
             };
-            changes
-                .join
-                .extend(pods.into_iter().zip(current).filter_map(confirm));
+            changes.join.extend(pods.into_iter().zip(current).filter_map(confirm));
         }
         let mut deleted = Vec::new();
         for pod in unknown {

@@ -133,18 +133,13 @@ impl PodEventPublisher {
     ) -> bool {
         let mut problems = lock(&self.problems);
         if problems.len() >= MAX_TRACKED_PODS && !problems.contains_key(pod) {
-            let oldest = problems
-                .iter()
-                .min_by_key(|(_, problem)| problem.first_seen);
+            let oldest = problems.iter().min_by_key(|(_, problem)| problem.first_seen);
             if let Some(oldest) = oldest.map(|(pod, _)| pod.clone()) {
                 problems.remove(&oldest);
             }
         }
-        let new = || PodFailureRecord {
-            note: note.to_owned(),
-            first_seen: now,
-            last_emitted: None,
-        };
+        let new =
+            || PodFailureRecord { note: note.to_owned(), first_seen: now, last_emitted: None };
         let problem = problems.entry(pod.clone()).or_insert_with(new);
         if problem.note != note {
             *problem = new();
@@ -168,11 +163,7 @@ fn spawn_event(events: &EventPublisher, pod: &Workload, message: &'static Messag
 
 /// Formats the Event note for a member that has no keys for `group`.
 fn format_missing_keys_message(group: &GroupReport) -> String {
-    let effect = if group.exposed {
-        "is sent unencrypted"
-    } else {
-        "is dropped"
-    };
+    let effect = if group.exposed { "is sent unencrypted" } else { "is dropped" };
     format!(
         "the member has no keys for group {} yet: {}; until then, the group's traffic {effect}",
         group.group_id, group.reason
@@ -184,11 +175,7 @@ mod tests {
     use super::*;
 
     fn pod(name: &str) -> PodName {
-        PodName {
-            namespace: "wan".to_owned(),
-            name: name.to_owned(),
-            uid: name.to_owned(),
-        }
+        PodName { namespace: "wan".to_owned(), name: name.to_owned(), uid: name.to_owned() }
     }
 
     #[test]
@@ -214,10 +201,7 @@ mod tests {
     #[test]
     fn note_distinguishes_unencrypted_from_dropped_traffic() {
         let note = |exposed| {
-            format_missing_keys_message(&GroupReport {
-                exposed,
-                ..GroupReport::default()
-            })
+            format_missing_keys_message(&GroupReport { exposed, ..GroupReport::default() })
         };
         assert!(note(true).ends_with("the group's traffic is sent unencrypted"));
         assert!(note(false).ends_with("the group's traffic is dropped"));
@@ -236,11 +220,7 @@ mod tests {
             );
         }
         assert_eq!(
-            pod_events
-                .problems
-                .lock()
-                .expect("mutex is not poisoned")
-                .len(),
+            pod_events.problems.lock().expect("mutex is not poisoned").len(),
             MAX_TRACKED_PODS
         );
     }

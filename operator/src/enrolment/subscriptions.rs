@@ -21,10 +21,7 @@ pub(super) async fn subscribe(
 ) -> Result<Response, EnrolmentError> {
     serve_stream(enrolment.clone(), request, |headers, group| async move {
         let peer = caller::authenticate_subscriber(&enrolment, &headers).await?;
-        Ok((
-            StreamOwner::from(&peer),
-            authorize_subscription(&enrolment, peer, &group)?,
-        ))
+        Ok((StreamOwner::from(&peer), authorize_subscription(&enrolment, peer, &group)?))
     })
     .await
 }
@@ -41,17 +38,11 @@ pub(super) async fn serve_stream<
     // TokenReview.
     let (id, events) = enrolment.feeds.open_stream().ok_or_else(|| {
         let message = "only the leader serves the feed; reconnect";
-        EnrolmentError::new(
-            StatusCode::SERVICE_UNAVAILABLE,
-            feed::NOT_LEADER_REASON,
-            message,
-        )
+        EnrolmentError::new(StatusCode::SERVICE_UNAVAILABLE, feed::NOT_LEADER_REASON, message)
     })?;
     let upgrade = hyper::upgrade::on(&mut request);
     let headers = request.into_parts().0.headers;
-    let group = headers
-        .get(feed::GROUP_HEADER)
-        .and_then(|it| it.to_str().ok());
+    let group = headers.get(feed::GROUP_HEADER).and_then(|it| it.to_str().ok());
     let group = group.unwrap_or_default().to_owned();
     let has_fast_heartbeats = headers.contains_key(feed::FAST_HEARTBEATS_HEADER);
     let subscriber = authorize(headers, group.clone()).await;
@@ -63,12 +54,7 @@ pub(super) async fn serve_stream<
         let (sender, outgoing) = json_lines::channel();
         let context = enrolment.context.clone();
         let mut watches = ConfigurationWatches::new(enrolment, owner.clone(), &sender);
-        let subscribe = StreamEvent::Subscribe {
-            group,
-            subscriber,
-            has_fast_heartbeats,
-            sender,
-        };
+        let subscribe = StreamEvent::Subscribe { group, subscriber, has_fast_heartbeats, sender };
         // Ignore a send error, which occurs after this replica loses leadership. Dropping the
         // unsent event closes the subscriber's stream.
         let _ = events.send((id, subscribe)).await;
@@ -100,10 +86,7 @@ pub(super) async fn serve_stream<
         tracing::debug!(id, ?result, "feed stream closed");
         let _ = events.send((id, StreamEvent::Closed)).await;
     });
-    let headers = [
-        (header::CONNECTION, "upgrade"),
-        (header::UPGRADE, feed::UPGRADE_PROTOCOL),
-    ];
+    let headers = [(header::CONNECTION, "upgrade"), (header::UPGRADE, feed::UPGRADE_PROTOCOL)];
     Ok((StatusCode::SWITCHING_PROTOCOLS, headers).into_response())
 }
 
@@ -116,20 +99,14 @@ fn authorize_subscription(
 ) -> Result<Subscriber, EnrolmentError> {
     let (is_allowed, subscriber) = match peer {
         AuthenticatedSubscriber::Agent(node) => (
-            (enrolment.context.cache.index).read(|view| {
-                GroupKey::parse(group)
-                    .and_then(|key| view.group(key))
-                    .is_some()
-            }),
+            (enrolment.context.cache.index)
+                .read(|view| GroupKey::parse(group).and_then(|key| view.group(key)).is_some()),
             Subscriber::Agent { node },
         ),
         AuthenticatedSubscriber::Sidecar(caller) => {
             let groups = member_config::build_for_pod(enrolment, &caller, &[])?.groups;
             let (uid, namespace) = (caller.key.uid, caller.key.namespace);
-            (
-                groups.iter().any(|it| it.name == group),
-                Subscriber::Sidecar { uid, namespace },
-            )
+            (groups.iter().any(|it| it.name == group), Subscriber::Sidecar { uid, namespace })
         }
     };
     let rejection =

@@ -43,10 +43,7 @@ impl TokenReviewCache {
     pub(super) fn insert(&self, token: &str, user: UserInfo, now: Instant) {
         let mut users = lock(&self.0);
         users.retain(|_, (_, expires)| now < *expires);
-        users.insert(
-            fingerprint(token.as_bytes()),
-            (user, now + TOKEN_REVIEW_CACHE_TTL),
-        );
+        users.insert(fingerprint(token.as_bytes()), (user, now + TOKEN_REVIEW_CACHE_TTL));
     }
 }
 
@@ -88,9 +85,7 @@ pub(super) fn precheck_token_claims(token: &str, now: Duration) -> Result<(), St
     let audience = &claims["aud"];
     let mut audiences = audience.as_array().into_iter().flatten();
     if audience != TOKEN_AUDIENCE && !audiences.any(|entry| entry == TOKEN_AUDIENCE) {
-        return Err(format!(
-            "the token is not for the audience `{TOKEN_AUDIENCE}`"
-        ));
+        return Err(format!("the token is not for the audience `{TOKEN_AUDIENCE}`"));
     }
     let expiry = claims["exp"]
         .as_f64()
@@ -149,11 +144,8 @@ mod tests {
     #[test]
     fn precheck_rejects_malformed_expired_and_wrong_audience_tokens() {
         let hour = Duration::from_secs(3600);
-        let error_for = |claims: Value| {
-            precheck_token_claims(&token(&claims), hour)
-                .err()
-                .unwrap_or_default()
-        };
+        let error_for =
+            |claims: Value| precheck_token_claims(&token(&claims), hour).err().unwrap_or_default();
         // This payload encodes to `-` and `_`, the two characters in which base64url differs from
         // base64.
         let valid = json!({ "aud": [TOKEN_AUDIENCE], "exp": 3600, "sub": "???>>>" });
@@ -165,14 +157,7 @@ mod tests {
         assert!(wrong_audience.contains("audience"), "{wrong_audience}");
         let expired = error_for(json!({ "aud": [TOKEN_AUDIENCE], "exp": 2900 }));
         assert_eq!(expired, "the token has expired");
-        for malformed in [
-            "",
-            "nonsense",
-            "a.b.c",
-            "e30.e30",
-            "e30.e30.e30.e30",
-            "e30.é.e30",
-        ] {
+        for malformed in ["", "nonsense", "a.b.c", "e30.e30", "e30.e30.e30.e30", "e30.é.e30"] {
             let error = precheck_token_claims(malformed, hour).expect_err(malformed);
             assert!(error.contains("not a service account token"), "{error}");
         }
@@ -199,11 +184,8 @@ mod tests {
     fn review_is_cached_per_token_for_one_minute() {
         let (cache, now) = (TokenReviewCache::default(), Instant::now());
         cache.insert("agent", UserInfo::default(), now);
-        let is_cached = |token, seconds| {
-            cache
-                .get(token, now + Duration::from_secs(seconds))
-                .is_some()
-        };
+        let is_cached =
+            |token, seconds| cache.get(token, now + Duration::from_secs(seconds)).is_some();
         assert!(is_cached("agent", 59));
         assert!(!is_cached("agent", 60));
         assert!(!is_cached("other", 0));

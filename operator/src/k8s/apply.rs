@@ -61,12 +61,7 @@ struct LastAppliedManifest {
 impl Applier {
     /// Creates an applier with an empty cache.
     pub fn new(client: Client, metrics: Metrics) -> Self {
-        Self {
-            client,
-            metrics,
-            applied: Arc::default(),
-            name_conflicts: Arc::default(),
-        }
+        Self { client, metrics, applied: Arc::default(), name_conflicts: Arc::default() }
     }
 
     /// Returns whether the last apply failed because an unrelated object already has this name.
@@ -161,10 +156,7 @@ impl Applier {
                     };
                 }
             }
-            match api
-                .patch(&key.name, &parameters, &Patch::Apply(&manifest))
-                .await
-            {
+            match api.patch(&key.name, &parameters, &Patch::Apply(&manifest)).await {
                 Ok(result) => {
                     self.log_and_count_apply(key, result.meta());
                     return Ok(result);
@@ -204,10 +196,7 @@ impl Applier {
 
     fn log_and_count_apply(&self, key: &ObjectKey, result: &ObjectMeta) {
         let kind = kind_label(&key.kind);
-        self.metrics
-            .applies
-            .get_or_create(&ResourceKindLabel { kind })
-            .inc();
+        self.metrics.applies.get_or_create(&ResourceKindLabel { kind }).inc();
         tracing::debug!(
             kind,
             namespace = key.namespace,
@@ -228,9 +217,7 @@ pub fn check_ownership(
     if ownership::is_owned_by_operator(desired, existing) {
         return Ok(());
     }
-    Err(Error::NameConflict(vec![ConflictingObject::from_desired(
-        kind, desired,
-    )]))
+    Err(Error::NameConflict(vec![ConflictingObject::from_desired(kind, desired)]))
 }
 
 /// Adds any name conflicts in `result` to `conflicts` and returns `Ok`, so that the reconcile
@@ -273,11 +260,7 @@ fn version_ignoring_status(meta: &ObjectMeta) -> Option<String> {
         return meta.resource_version.clone();
     }
     let unversioned_metadata = (&meta.labels, &meta.annotations, &meta.owner_references);
-    Some(fingerprint::hash_hex(&(
-        &meta.uid,
-        meta.generation,
-        unversioned_metadata,
-    )))
+    Some(fingerprint::hash_hex(&(&meta.uid, meta.generation, unversioned_metadata)))
 }
 
 /// Maps a resource kind to its metric label value.
@@ -292,10 +275,7 @@ fn kind_label(kind: &str) -> &'static str {
         "ServiceAccount",
         "StatefulSet",
     ];
-    KIND_LABEL_VALUES
-        .into_iter()
-        .find(|known| *known == kind)
-        .unwrap_or("Other")
+    KIND_LABEL_VALUES.into_iter().find(|known| *known == kind).unwrap_or("Other")
 }
 
 #[cfg(test)]
@@ -342,34 +322,22 @@ mod tests {
         let applier = applier(&server);
         let first = server.put(PATH, third_party_config_map());
         // The watch does not include objects without the operator's labels.
-        let rejected = applier
-            .apply_if_changed(&desired_config_map("1", "x"), None)
-            .await;
-        assert!(
-            matches!(rejected, Err(Error::NameConflict(_))),
-            "{rejected:?}"
-        );
+        let rejected = applier.apply_if_changed(&desired_config_map("1", "x"), None).await;
+        assert!(matches!(rejected, Err(Error::NameConflict(_))), "{rejected:?}");
         assert_eq!(server.get(PATH), Some(first));
         assert!(applier.has_name_conflict("ConfigMap", "wan", "news-ks"));
 
         server.remove(PATH);
-        let created = applier
-            .apply_if_changed(&desired_config_map("1", "x"), None)
-            .await;
+        let created = applier.apply_if_changed(&desired_config_map("1", "x"), None).await;
         assert!(created.expect("made"));
         assert!(!applier.has_name_conflict("ConfigMap", "wan", "news-ks"));
 
         // A third party replaces the operator's object after its metadata was read.
         let seen = metadata(&server.get(PATH).expect("ours"));
         let second = server.put(PATH, third_party_config_map());
-        let rejected = applier
-            .apply_if_changed(&desired_config_map("1", "y"), Some(&seen))
-            .await;
+        let rejected = applier.apply_if_changed(&desired_config_map("1", "y"), Some(&seen)).await;
         let message = rejected.expect_err("not ours").to_string();
-        assert!(
-            message.starts_with("ConfigMap `news-ks` is not owned"),
-            "{message}"
-        );
+        assert!(message.starts_with("ConfigMap `news-ks` is not owned"), "{message}");
         assert_eq!(server.get(PATH), Some(second));
     }
 
@@ -377,27 +345,18 @@ mod tests {
     async fn applies_only_when_object_changed() {
         let server = FakeApiServer::default();
         let applier = applier(&server);
-        applier
-            .apply_if_changed(&desired_config_map("1", "x"), None)
-            .await
-            .expect("made");
+        applier.apply_if_changed(&desired_config_map("1", "x"), None).await.expect("made");
         assert_eq!(server.take_requests(), [format!("PATCH {PATH}")]);
         let seen = metadata(&server.get(PATH).expect("ours"));
-        let again = applier
-            .apply_if_changed(&desired_config_map("1", "x"), Some(&seen))
-            .await;
+        let again = applier.apply_if_changed(&desired_config_map("1", "x"), Some(&seen)).await;
         assert!(!again.expect("nothing to do"));
         assert!(server.take_requests().is_empty());
 
-        let changed = applier
-            .apply_if_changed(&desired_config_map("1", "y"), Some(&seen))
-            .await;
+        let changed = applier.apply_if_changed(&desired_config_map("1", "y"), Some(&seen)).await;
         assert!(changed.expect("changed"));
         assert_eq!(server.take_requests(), [format!("PATCH {PATH}")]);
         // The metadata from the watch is now stale.
-        let changed = applier
-            .apply_if_changed(&desired_config_map("1", "z"), Some(&seen))
-            .await;
+        let changed = applier.apply_if_changed(&desired_config_map("1", "z"), Some(&seen)).await;
         assert!(changed.expect("changed"));
         assert_eq!(server.get(PATH).expect("ours")["data"]["file"], "z");
     }
@@ -406,33 +365,21 @@ mod tests {
     async fn restores_removed_labels_despite_unchanged_generation() {
         let server = FakeApiServer::default();
         let applier = applier(&server);
-        applier
-            .apply_if_changed(&desired_config_map("1", "x"), None)
-            .await
-            .expect("made");
+        applier.apply_if_changed(&desired_config_map("1", "x"), None).await.expect("made");
         let mut object = server.get(PATH).expect("ours");
         object["metadata"]["generation"] = json!(1);
         let seen = metadata(&server.put(PATH, object.clone()));
-        let changed = applier
-            .apply_if_changed(&desired_config_map("1", "x"), Some(&seen))
-            .await;
+        let changed = applier.apply_if_changed(&desired_config_map("1", "x"), Some(&seen)).await;
         assert!(changed.expect("apply succeeds"));
         let seen = metadata(&server.get(PATH).expect("ours"));
-        let again = applier
-            .apply_if_changed(&desired_config_map("1", "x"), Some(&seen))
-            .await;
+        let again = applier.apply_if_changed(&desired_config_map("1", "x"), Some(&seen)).await;
         assert!(!again.expect("nothing to do"), "{seen:?}");
 
         let labels = std::mem::take(&mut object["metadata"]["labels"]);
         let seen = metadata(&server.put(PATH, object));
-        let changed = applier
-            .apply_if_changed(&desired_config_map("1", "x"), Some(&seen))
-            .await;
+        let changed = applier.apply_if_changed(&desired_config_map("1", "x"), Some(&seen)).await;
         assert!(changed.expect("labels are restored"));
-        assert_eq!(
-            server.get(PATH).expect("ours")["metadata"]["labels"],
-            labels
-        );
+        assert_eq!(server.get(PATH).expect("ours")["metadata"]["labels"], labels);
     }
 
     #[tokio::test]
@@ -440,10 +387,8 @@ mod tests {
         for owner_change_forbidden in [false, true] {
             for previous_owner in [None, Some("earlier")] {
                 let server = FakeApiServer::default();
-                let mut restored = json!(desired_config_map(
-                    previous_owner.unwrap_or_default(),
-                    "old"
-                ));
+                let mut restored =
+                    json!(desired_config_map(previous_owner.unwrap_or_default(), "old"));
                 if previous_owner.is_none() {
                     restored["metadata"]["ownerReferences"] = Value::Null;
                 }
@@ -454,10 +399,7 @@ mod tests {
                 let applied = applier(&server)
                     .apply_if_changed(&desired_config_map("now", "new"), Some(&restored))
                     .await;
-                assert!(
-                    applied.expect("applied"),
-                    "{owner_change_forbidden}, {previous_owner:?}"
-                );
+                assert!(applied.expect("applied"), "{owner_change_forbidden}, {previous_owner:?}");
                 let object = server.get(PATH).expect("there");
                 assert_eq!(object["data"]["file"], "new");
                 let owners = metadata(&object).owner_references.unwrap_or_default();
@@ -465,11 +407,7 @@ mod tests {
                 let controller = controllers.next().map(|owner| owner.uid.as_str());
                 assert_eq!(
                     controller,
-                    if owner_change_forbidden {
-                        previous_owner
-                    } else {
-                        Some("now")
-                    }
+                    if owner_change_forbidden { previous_owner } else { Some("now") }
                 );
             }
         }

@@ -19,14 +19,11 @@ impl ClusterAddresses {
         let host = variable("KUBERNETES_SERVICE_HOST");
         let port = variable("KUBERNETES_SERVICE_PORT");
         let in_pod = host.is_some();
-        let resolv_conf = in_pod
-            .then(|| std::fs::read_to_string("/etc/resolv.conf").ok())
-            .flatten();
+        let resolv_conf =
+            in_pod.then(|| std::fs::read_to_string("/etc/resolv.conf").ok()).flatten();
         Self {
             name_servers: parse_name_servers(resolv_conf.as_deref().unwrap_or_default()),
-            api_servers: parse_api_server(host.as_deref(), port.as_deref())
-                .into_iter()
-                .collect(),
+            api_servers: parse_api_server(host.as_deref(), port.as_deref()).into_iter().collect(),
         }
     }
 }
@@ -53,10 +50,7 @@ mod tests {
             "search a.svc\nnameserver 10.96.0.10\nnameserver\tfd00::a \n# nameserver 1.1.1.1\n";
         assert_eq!(
             parse_name_servers(text),
-            [
-                IpAddr::from([10, 96, 0, 10]),
-                "fd00::a".parse().expect("address")
-            ]
+            [IpAddr::from([10, 96, 0, 10]), "fd00::a".parse().expect("address")]
         );
         assert_eq!(
             parse_api_server(Some("10.96.0.1"), Some("443")),

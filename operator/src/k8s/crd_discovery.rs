@@ -89,10 +89,7 @@ async fn probe_crd_discovery(client: &Client, namespace: &str) -> bool {
         },
         spec: None,
     };
-    let parameters = PostParams {
-        dry_run: true,
-        field_manager: None,
-    };
+    let parameters = PostParams { dry_run: true, field_manager: None };
     match leases.create(&parameters, &lease).await {
         Ok(_) => true,
         Err(error) => {
@@ -154,9 +151,6 @@ mod tests {
         assert_eq!(crd_established_time(&crd("False")), None);
         let since = crd_established_time(&crd("True")).expect("served");
         let at = |second| remaining_discovery_delay(since, Duration::from_secs(second)).as_secs();
-        assert_eq!(
-            [at(0), at(100), at(120), at(135), at(5000)],
-            [35, 35, 15, 0, 0]
-        );
+        assert_eq!([at(0), at(100), at(120), at(135), at(5000)], [35, 35, 15, 0, 0]);
     }
 }

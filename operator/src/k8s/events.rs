@@ -26,9 +26,7 @@ impl EventPublisher {
             controller: REPORTING_CONTROLLER.to_owned(),
             instance: Some(instance.to_owned()),
         };
-        Self {
-            recorder: Recorder::new(client, reporter),
-        }
+        Self { recorder: Recorder::new(client, reporter) }
     }
 
     /// Logs `message` and publishes it as an Event on `object`. `action` names the operator's

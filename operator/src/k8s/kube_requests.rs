@@ -77,10 +77,7 @@ pub(crate) async fn delete<K: StaticResource>(
     uid: Option<String>,
     parameters: DeleteParams,
 ) -> kube::Result<()> {
-    let parameters = parameters.preconditions(Preconditions {
-        uid,
-        resource_version: None,
-    });
+    let parameters = parameters.preconditions(Preconditions { uid, resource_version: None });
     match api.delete(name, &parameters).await {
         Err(kube::Error::Api(status)) if matches!(status.code, 404 | 409) => Ok(()),
         other => other.map(drop),
@@ -96,9 +93,7 @@ pub(crate) async fn set_finalizers<K: NamespacedResource>(
     let api = Api::<K>::namespaced(client.clone(), &object.namespace().unwrap_or_default());
     let metadata =
         json!({ "resourceVersion": object.resource_version(), "finalizers": finalizers });
-    merge_patch(&api, &object.name_any(), json!({ "metadata": metadata }))
-        .await
-        .map(drop)
+    merge_patch(&api, &object.name_any(), json!({ "metadata": metadata })).await.map(drop)
 }
 
 /// Adds or removes one finalizer. The next reconciliation sees an object that has changed.
@@ -114,11 +109,7 @@ pub(crate) async fn set_finalizer<K: NamespacedResource>(
     match set_finalizers(client, object, finalizers).await {
         Err(kube::Error::Api(status)) if matches!(status.code, 404 | 409) => Ok(()),
         result => result.api_context(|| {
-            format!(
-                "change the finalizers of {} {}",
-                K::kind(&()),
-                object.name_any()
-            )
+            format!("change the finalizers of {} {}", K::kind(&()), object.name_any())
         }),
     }
 }

@@ -123,11 +123,7 @@ impl SyncState {
     /// API server forbids listing it.
     pub(crate) async fn wait_until_synced(&self) {
         let mut sync_state = self.results.clone();
-        if sync_state
-            .wait_for(|all| all.len() >= self.scope_count)
-            .await
-            .is_err()
-        {
+        if sync_state.wait_for(|all| all.len() >= self.scope_count).await.is_err() {
             // Wait forever. The watch tasks exit only when the process is shutting down.
             std::future::pending::<()>().await;
         }
@@ -241,13 +237,7 @@ pub fn watch_cluster_scoped<K: StaticResource<Scope = ClusterResourceScope>>(
     config: &watcher::Config,
     tasks: &mut JoinSet<()>,
 ) -> WatchStore<K> {
-    watch_filtered(
-        &[None],
-        |_| Api::all(client.clone()),
-        config,
-        |_| Some,
-        tasks,
-    )
+    watch_filtered(&[None], |_| Api::all(client.clone()), config, |_| Some, tasks)
 }
 
 /// Returns a function that gives the API for a scope.
@@ -328,10 +318,7 @@ where
     WatchStore {
         scopes: Arc::new(stores),
         events,
-        sync_state: SyncState {
-            scope_count: scopes.len(),
-            results: sync_state,
-        },
+        sync_state: SyncState { scope_count: scopes.len(), results: sync_state },
         relists,
     }
 }

@@ -87,10 +87,8 @@ impl AuditMetrics {
                 let labels = verdict_labels(namespace, answer);
                 (self.verdict.get_or_create(&labels)).set((answer == current).into());
             }
-            (self
-                .missing_members
-                .get_or_create(&namespace_label(namespace)))
-            .set(judgement.missing_members.try_into().unwrap_or(i64::MAX));
+            (self.missing_members.get_or_create(&namespace_label(namespace)))
+                .set(judgement.missing_members.try_into().unwrap_or(i64::MAX));
             for direction in DIRECTIONS {
                 drop((self.border_bytes).get_or_create(&border_labels(namespace, direction)));
             }
@@ -113,10 +111,8 @@ impl AuditMetrics {
             && !edge.exception.as_deref().is_some_and(is_preset_label)
         {
             let direction = DIRECTIONS[usize::from(edge.direction == FlowDirection::Outbound)];
-            (self
-                .border_bytes
-                .get_or_create(&border_labels(namespace, direction)))
-            .inc_by(edge.bytes.unsigned_abs());
+            (self.border_bytes.get_or_create(&border_labels(namespace, direction)))
+                .inc_by(edge.bytes.unsigned_abs());
         }
     }
 }
@@ -126,21 +122,13 @@ fn verdicts() -> impl Iterator<Item = &'static str> {
 }
 
 fn namespace_label(namespace: &str) -> NamespaceLabel {
-    NamespaceLabel {
-        workload_namespace: namespace.to_owned(),
-    }
+    NamespaceLabel { workload_namespace: namespace.to_owned() }
 }
 
 fn verdict_labels(namespace: &str, verdict: &'static str) -> VerdictLabels {
-    VerdictLabels {
-        workload_namespace: namespace.to_owned(),
-        verdict,
-    }
+    VerdictLabels { workload_namespace: namespace.to_owned(), verdict }
 }
 
 fn border_labels(namespace: &str, direction: &'static str) -> BorderLabels {
-    BorderLabels {
-        workload_namespace: namespace.to_owned(),
-        direction,
-    }
+    BorderLabels { workload_namespace: namespace.to_owned(), direction }
 }

@@ -78,11 +78,7 @@ pub async fn run_ca_bundle_publisher(context: Context, serving: ServingTls, appl
 /// The error backoff is capped at the resync interval, so one failing namespace cannot delay other
 /// namespaces.
 fn next_publish_delay(backoff: &Backoff, published: bool, pending: bool) -> Duration {
-    let max_delay = if pending {
-        FAST_RESYNC_INTERVAL
-    } else {
-        RESYNC_INTERVAL
-    };
+    let max_delay = if pending { FAST_RESYNC_INTERVAL } else { RESYNC_INTERVAL };
     if published {
         backoff.reset(&0);
         max_delay
@@ -107,11 +103,7 @@ pub(crate) async fn publish_ca_bundle(
     let mut errors = Vec::new();
     if context.arguments.webhook == FeatureToggle::Enabled {
         for name in WEBHOOK_CONFIGURATIONS {
-            errors.extend(
-                patch_webhook_ca_bundle(context, name, ca_bundle)
-                    .await
-                    .err(),
-            );
+            errors.extend(patch_webhook_ca_bundle(context, name, ca_bundle).await.err());
         }
     }
     if context.arguments.enrolment == FeatureToggle::Enabled {
@@ -207,10 +199,7 @@ async fn apply_enrolment_config_map(
         (pod::ENDPOINT_FILE.to_owned(), endpoint.to_owned()),
         (pod::SERVER_NAME_FILE.to_owned(), server_name),
     ]);
-    let mut object = ConfigMap {
-        data: Some(data),
-        ..ConfigMap::default()
-    };
+    let mut object = ConfigMap { data: Some(data), ..ConfigMap::default() };
     object.metadata.namespace = Some(namespace);
     object.metadata.name = Some(pod::ENROLMENT_CONFIG_MAP.to_owned());
     object.metadata.labels = Some(labels::for_operator());
@@ -241,9 +230,7 @@ fn namespaces_with_injection_enabled(context: &Context) -> Vec<String> {
     all.retain(|namespace| {
         // Sidecars still read the ConfigMap after their namespace has lost its label.
         let has_sidecars = |view: &View<'_>| {
-            let mut pods = view
-                .identities(Selection::Namespace(&namespace.name_any()))
-                .into_iter();
+            let mut pods = view.identities(Selection::Namespace(&namespace.name_any())).into_iter();
             pods.any(|pod| pod.kind == Kind::Sidecar)
         };
         (labels::is_injection_enabled(namespace.labels()) || context.cache.index.read(has_sidecars))
@@ -281,15 +268,9 @@ mod tests {
         }
         if path.ends_with(names::ENROLMENT_SERVICE) {
             let spec = json!({ "clusterIP": "10.96.0.9", "ports": [{ "port": 10251 }] });
-            return (
-                StatusCode::OK,
-                Json(json!({ "metadata": {}, "spec": spec })),
-            );
+            return (StatusCode::OK, Json(json!({ "metadata": {}, "spec": spec })));
         }
-        if uri
-            .query()
-            .is_some_and(|query| query.contains("watch=true"))
-        {
+        if uri.query().is_some_and(|query| query.contains("watch=true")) {
             std::future::pending::<()>().await;
         }
         let list = json!({
@@ -309,13 +290,8 @@ mod tests {
         let arguments = Arguments::parse_from(line.split(' '));
         let (metrics, _) = Metrics::new(|_| {});
         let mut tasks = JoinSet::new();
-        let context = Context::start(
-            client.clone(),
-            arguments,
-            Health::new(),
-            metrics.clone(),
-            &mut tasks,
-        );
+        let context =
+            Context::start(client.clone(), arguments, Health::new(), metrics.clone(), &mut tasks);
         tokio::time::timeout(Duration::from_secs(30), context.cache.wait_until_synced())
             .await
             .expect("listed");
@@ -336,10 +312,7 @@ mod tests {
             assert!(next_publish_delay(&backoff, false, false) <= RESYNC_INTERVAL);
         }
         assert!(next_publish_delay(&backoff, false, true) <= FAST_RESYNC_INTERVAL);
-        assert_eq!(
-            next_publish_delay(&backoff, true, true),
-            FAST_RESYNC_INTERVAL
-        );
+        assert_eq!(next_publish_delay(&backoff, true, true), FAST_RESYNC_INTERVAL);
         assert_eq!(next_publish_delay(&backoff, true, false), RESYNC_INTERVAL);
     }
 }

@@ -93,11 +93,7 @@ async fn handle_csr(
     request: &Arc<CertificateSigningRequest>,
     on_issued: &impl Fn(&str, &str),
 ) -> Result<(), Error> {
-    let reply = |member| CsrResponder {
-        context,
-        request,
-        member,
-    };
+    let reply = |member| CsrResponder { context, request, member };
     let pem = String::from_utf8_lossy(&request.spec.request.0);
     let requested = parse_csr_dns_name(&pem)
         .map_err(|error| CsrDenial::new("InvalidRequest", error.to_string()))
@@ -141,18 +137,13 @@ async fn handle_csr(
     };
     let identity = requested.identity();
     let ca_store = &context.ca_store;
-    match ca_store
-        .issue_member_certificate(group, &pem, &identity)
-        .await
-    {
+    match ca_store.issue_member_certificate(group, &pem, &identity).await {
         Ok(issued) => {
             // Record that a gateway now holds a certificate for this GroupMember. A pod named like
             // the GroupMember would get the same identity, so this record stops it from enrolling.
             lock(&context.certified_gateways).extend(member.as_ref().and_then(ResourceExt::uid));
             on_issued(&requested.namespace, &requested.member);
-            reply
-                .approve_and_store_certificate(&identity, &issued)
-                .await
+            reply.approve_and_store_certificate(&identity, &issued).await
         }
         Err(CaError::Issue(error)) => {
             let rejection = CsrDenial::new("InvalidRequest", error.to_string());
@@ -234,8 +225,7 @@ impl CsrResponder<'_> {
             timestamp_after(issued.renew_after_seconds)
         );
         if !has_condition(self.request, "Approved") {
-            self.add_condition("Approved", "MayBeMember", &message)
-                .await?;
+            self.add_condition("Approved", "MayBeMember", &message).await?;
         }
         let certificate =
             ByteString([issued.chain.as_bytes(), issued.ca_bundle.as_bytes()].concat());
@@ -253,10 +243,8 @@ impl CsrResponder<'_> {
         // approval.
         let approved = has_condition(self.request, "Approved");
         let verdict = if approved { "Failed" } else { "Denied" };
-        self.add_condition(verdict, rejection.reason, &rejection.message)
-            .await?;
-        self.record_decision(Some(rejection.reason), &rejection.message)
-            .await;
+        self.add_condition(verdict, rejection.reason, &rejection.message).await?;
+        self.record_decision(Some(rejection.reason), &rejection.message).await;
         Ok(())
     }
 
@@ -306,10 +294,7 @@ impl CsrResponder<'_> {
         runtime::log_event!(event, request, user, reason, note = message);
         if let Some(member) = self.member {
             let note = format!("`{user}`: {message}");
-            context
-                .events
-                .publish(member, event, "Certify", &note)
-                .await;
+            context.events.publish(member, event, "Certify", &note).await;
         }
     }
 }

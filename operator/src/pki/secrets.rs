@@ -43,12 +43,7 @@ pub struct SecretReconciler {
 
 impl SecretReconciler {
     pub fn new(client: Client, applier: Applier, ca_store: CaStore, metrics: Metrics) -> Self {
-        Self {
-            client,
-            applier,
-            ca_store,
-            metrics,
-        }
+        Self { client, applier, ca_store, metrics }
     }
 
     /// Creates or renews the key servers' Secrets. If `supports_readers` is set, also issues a
@@ -71,21 +66,14 @@ impl SecretReconciler {
             Err(error) => return Err(updated.err().unwrap_or(error).into()),
         };
         let mut conflicts = Vec::new();
-        collect_name_conflicts(
-            &mut conflicts,
-            self.ensure_volume_encryption_key(inputs).await,
-        )?;
+        collect_name_conflicts(&mut conflicts, self.ensure_volume_encryption_key(inputs).await)?;
         let (tls, admin) = (
             certificates::desired_tls_certificate(inputs),
             certificates::desired_admin_certificate(inputs),
         );
         let mut tls_secrets = vec![
             (tls, names::tls_secret_name(group), CertificateUsage::Peer),
-            (
-                admin,
-                names::admin_secret_name(group),
-                CertificateUsage::Client,
-            ),
+            (admin, names::admin_secret_name(group), CertificateUsage::Client),
         ];
         if supports_readers {
             let reader = certificates::desired_read_only_certificate(inputs);
@@ -111,9 +99,7 @@ impl SecretReconciler {
         let mut result = Ok(());
         for group in [&inputs.group].into_iter().chain(guests) {
             let secret = inputs.ca_secrets.get(group).map(String::as_str);
-            let updated = self
-                .ca_store
-                .update_ike_issuers(&inputs.namespace, group, secret);
+            let updated = self.ca_store.update_ike_issuers(&inputs.namespace, group, secret);
             result = result.and(updated.await);
         }
         result
@@ -179,9 +165,7 @@ impl SecretReconciler {
             let mut trust = match certificate {
                 IkeCertificateSource::Internal => inputs.linked_cas.clone(),
                 IkeCertificateSource::Secret(user_secret) => {
-                    self.ca_store
-                        .read_user_ca_bundle(namespace, user_secret)
-                        .await?
+                    self.ca_store.read_user_ca_bundle(namespace, user_secret).await?
                 }
             };
             for group in &inputs.trusted_groups {
@@ -238,10 +222,7 @@ impl SecretReconciler {
             certificates::find_issuance_reason(desired, summary.as_ref(), now.as_secs())
         else {
             if let Some((certificate, key)) = entries {
-                return Ok(IssuedCertificate {
-                    certificate: certificate.to_string(),
-                    key,
-                });
+                return Ok(IssuedCertificate { certificate: certificate.to_string(), key });
             }
             return Err(wrap_issuance_error(IssuanceError::InvalidRequest(
                 "the certificate's Secret has no private key".to_owned(),
@@ -254,13 +235,8 @@ impl SecretReconciler {
             organizational_unit: desired.organizational_unit.to_owned(),
             dns_names: desired.dns_names.clone(),
         };
-        ca.issue_certificate(
-            &subject,
-            usage,
-            Duration::from_secs(desired.lifetime_seconds),
-            now,
-        )
-        .map_err(wrap_issuance_error)
+        ca.issue_certificate(&subject, usage, Duration::from_secs(desired.lifetime_seconds), now)
+            .map_err(wrap_issuance_error)
     }
 
     /// Creates the key that encrypts the key servers' volumes, if it does not exist. Fails if
@@ -269,16 +245,10 @@ impl SecretReconciler {
         let (namespace, group) = (&inputs.namespace, &inputs.group);
         let name = names::sealing_key_secret_name(group);
         if let Some(existing) = self.read_secret(namespace, &name).await? {
-            let ownership_check = check_ownership(
-                "Secret",
-                &build_object_meta(inputs, name),
-                &existing.metadata,
-            );
+            let ownership_check =
+                check_ownership("Secret", &build_object_meta(inputs, name), &existing.metadata);
             return match ownership_check {
-                Ok(()) => {
-                    self.update_volume_key_owner_references(inputs, &existing.metadata)
-                        .await
-                }
+                Ok(()) => self.update_volume_key_owner_references(inputs, &existing.metadata).await,
                 // Accept a Secret that the operator does not own if it holds a valid key. A
                 // manually restored Secret may lack the operator's labels.
                 Err(_)
@@ -324,13 +294,8 @@ impl SecretReconciler {
         inputs: &KeyServerInputs,
         existing: &ObjectMeta,
     ) -> Result<(), Error> {
-        let (namespace, name) = (
-            &inputs.namespace,
-            names::sealing_key_secret_name(&inputs.group),
-        );
-        let desired = secrets::build_sealing_key_secret(inputs, "")
-            .metadata
-            .owner_references;
+        let (namespace, name) = (&inputs.namespace, names::sealing_key_secret_name(&inputs.group));
+        let desired = secrets::build_sealing_key_secret(inputs, "").metadata.owner_references;
         if existing.owner_references == desired {
             return Ok(());
         }
@@ -369,12 +334,8 @@ impl SecretReconciler {
                 "Secret `{name}` does not exist; create it and store the pods' pre-shared key in an entry named `key`"
             ))
         })?;
-        let entries: BTreeMap<String, Vec<u8>> = secret
-            .data
-            .into_iter()
-            .flatten()
-            .map(|(entry, value)| (entry, value.0))
-            .collect();
+        let entries: BTreeMap<String, Vec<u8>> =
+            secret.data.into_iter().flatten().map(|(entry, value)| (entry, value.0)).collect();
         let file = pre_shared_keys::render_psk_file(name, namespace, &entries)
             .map_err(|error| Error::UserSecret(error.to_string()));
         for key in entries.into_values() {

@@ -47,18 +47,14 @@ impl FakeApiServer {
             let server = server.clone();
             async move {
                 if query.get("watch").is_some_and(|watch| watch == "true") {
-                    let event = server
-                        .next_event(uri.path(), &query["resourceVersion"])
-                        .await;
+                    let event = server.next_event(uri.path(), &query["resourceVersion"]).await;
                     return (StatusCode::OK, Json(event));
                 }
                 let is_merge_patch = headers
                     .get("content-type")
                     .is_some_and(|kind| kind.as_bytes().ends_with(b"merge-patch+json"));
                 let response =
-                    server
-                        .state()
-                        .handle(&method, uri.path(), &query, is_merge_patch, &body);
+                    server.state().handle(&method, uri.path(), &query, is_merge_patch, &body);
                 match response {
                     Ok(object) => (StatusCode::OK, Json(object)),
                     Err((code, message)) => {
@@ -193,10 +189,8 @@ impl ServerState {
             let kept = array_items(&old["ownerReferences"]).filter(|owner| {
                 array_items(&new["ownerReferences"]).all(|other| other["uid"] != owner["uid"])
             });
-            let owners: Vec<Value> = kept
-                .chain(array_items(&new["ownerReferences"]))
-                .cloned()
-                .collect();
+            let owners: Vec<Value> =
+                kept.chain(array_items(&new["ownerReferences"])).cloned().collect();
             result["metadata"]["ownerReferences"] = json!(owners);
         }
         let owners = &result["metadata"]["ownerReferences"];
@@ -205,11 +199,7 @@ impl ServerState {
         {
             return Err((StatusCode::FORBIDDEN, "cannot set an ownerRef"));
         }
-        if array_items(owners)
-            .filter(|owner| owner["controller"] == true)
-            .count()
-            > 1
-        {
+        if array_items(owners).filter(|owner| owner["controller"] == true).count() > 1 {
             return Err((StatusCode::UNPROCESSABLE_ENTITY, "only one controller"));
         }
         let uid = old["uid"].clone();
@@ -246,9 +236,8 @@ impl ServerState {
             required_labels.all(|(key, value)| object["metadata"]["labels"][key] == value)
         };
         let found = self.objects.iter().filter(|(object_path, object)| {
-            let in_collection = object_path
-                .strip_prefix(path)
-                .is_some_and(|rest| rest.starts_with('/'));
+            let in_collection =
+                object_path.strip_prefix(path).is_some_and(|rest| rest.starts_with('/'));
             in_collection && matches_fields(object) && matches_labels(object)
         });
         json!({

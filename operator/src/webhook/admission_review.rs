@@ -56,10 +56,7 @@ const POD_MASK: FieldMask = FieldMask::Fields(&[
             ("containers", FieldMask::Elements(&CONTAINER_MASK)),
             ("volumes", FieldMask::Elements(&VOLUME_MASK)),
             ("readinessGates", FieldMask::Elements(&FieldMask::Entries)),
-            (
-                "securityContext",
-                FieldMask::Fields(&[("runAsUser", FieldMask::Shallow)]),
-            ),
+            ("securityContext", FieldMask::Fields(&[("runAsUser", FieldMask::Shallow)])),
         ]),
     ),
 ]);
@@ -80,10 +77,7 @@ const CONTAINER_MASK: FieldMask = FieldMask::Fields(&[
     ),
     (
         "resources",
-        FieldMask::Fields(&[
-            ("requests", FieldMask::Entries),
-            ("limits", FieldMask::Entries),
-        ]),
+        FieldMask::Fields(&[("requests", FieldMask::Entries), ("limits", FieldMask::Entries)]),
     ),
     ("ports", FieldMask::Elements(&FieldMask::Entries)),
     ("volumeMounts", FieldMask::Elements(&NAME_ONLY_MASK)),
@@ -93,10 +87,7 @@ const VOLUME_MASK: FieldMask = FieldMask::Fields(&[
     ("name", FieldMask::Shallow),
     (
         "projected",
-        FieldMask::Fields(&[(
-            "sources",
-            FieldMask::Elements(&PROJECTED_VOLUME_SOURCE_MASK),
-        )]),
+        FieldMask::Fields(&[("sources", FieldMask::Elements(&PROJECTED_VOLUME_SOURCE_MASK))]),
     ),
 ]);
 
@@ -112,10 +103,7 @@ const NAME_ONLY_MASK: FieldMask = FieldMask::Fields(&[("name", FieldMask::Shallo
 pub fn parse(bytes: &[u8]) -> Result<Value, serde_json::Error> {
     let remaining = Cell::new(MAX_JSON_VALUES);
     let mut deserializer = serde_json::Deserializer::from_slice(bytes);
-    let review = FieldMaskVisitor {
-        mask: &REVIEW_MASK,
-        remaining: &remaining,
-    };
+    let review = FieldMaskVisitor { mask: &REVIEW_MASK, remaining: &remaining };
     let review = review.deserialize(&mut deserializer)?;
     deserializer.end()?;
     Ok(review)
@@ -277,10 +265,7 @@ mod tests {
                 },
             },
         } });
-        assert_eq!(
-            parse(review.to_string().as_bytes()).expect("read"),
-            expected
-        );
+        assert_eq!(parse(review.to_string().as_bytes()).expect("read"), expected);
         assert!(parse(b"{} {}").is_err(), "two documents");
     }
 
@@ -290,12 +275,7 @@ mod tests {
         assert_eq!(parse(zeros.as_bytes()).expect("read"), json!([]));
         let containers =
             format!(r#"{{"request":{{"object":{{"spec":{{"containers":{zeros}}}}}}}}}"#);
-        let error = parse(containers.as_bytes())
-            .expect_err("too many")
-            .to_string();
-        assert!(
-            error.starts_with("the AdmissionReview has too many JSON values"),
-            "{error}"
-        );
+        let error = parse(containers.as_bytes()).expect_err("too many").to_string();
+        assert!(error.starts_with("the AdmissionReview has too many JSON values"), "{error}");
     }
 }

@@ -92,10 +92,7 @@ impl UncachedNamespaceReader {
         let listed = with_timeout(fetch_live_resources(&self.client, namespace)).await;
         let resources = listed
             .map(|resources| Arc::new(ValidatedNamespace::from_resources(add_shared(resources))));
-        *last_list = Some(LatestListResult {
-            started,
-            result: resources.clone(),
-        });
+        *last_list = Some(LatestListResult { started, result: resources.clone() });
         resources
     }
 
@@ -135,9 +132,7 @@ mod tests {
     async fn concurrent_requests_share_one_fresh_list() {
         let server = FakeApiServer::default();
         let live = UncachedNamespaceReader::new(server.client());
-        live.fetch_resources("shop", identity)
-            .await
-            .expect("listed");
+        live.fetch_resources("shop", identity).await.expect("listed");
         let first = server.take_requests().len();
         assert_eq!(first, 3, "a list for each kind");
         tokio::time::advance(MIN_LIST_INTERVAL / 2).await;

@@ -36,12 +36,9 @@ pub(super) fn parse_blocks(text: &str) -> Result<Vec<PemBlock<'_>>, PemError> {
                     ))
                 })?;
             open = match (open.take(), marker) {
-                (None, BEGIN_MARKER) => Some(PemBlock {
-                    label,
-                    line,
-                    encrypted: false,
-                    base64: Vec::new(),
-                }),
+                (None, BEGIN_MARKER) => {
+                    Some(PemBlock { label, line, encrypted: false, base64: Vec::new() })
+                }
                 (Some(block), END_MARKER) if block.label == label => {
                     blocks.push(block);
                     None
@@ -82,11 +79,7 @@ fn split_at_marker(text: &str) -> Option<(&str, &'static str, &str)> {
     let markers = [BEGIN_MARKER, END_MARKER].into_iter();
     let found = markers.filter_map(|marker| Some((text.find(marker)?, marker)));
     let (offset, marker) = found.min()?;
-    Some((
-        text.get(..offset)?,
-        marker,
-        text.get(offset + marker.len()..)?,
-    ))
+    Some((text.get(..offset)?, marker, text.get(offset + marker.len()..)?))
 }
 
 /// Appends a line to the current PEM block. Text outside a block is ignored, except that a
@@ -133,10 +126,7 @@ impl PemBlock<'_> {
     pub(super) fn decode_der(&self) -> Result<Zeroizing<Vec<u8>>, PemError> {
         // Reuse the constant-time base64 decoder of `rustls_pki_types`. It accepts only PEM blocks
         // with a known label, so label the data `PRIVATE KEY`, whatever it contains.
-        let (begin, end) = (
-            "-----BEGIN PRIVATE KEY-----\n",
-            "\n-----END PRIVATE KEY-----",
-        );
+        let (begin, end) = ("-----BEGIN PRIVATE KEY-----\n", "\n-----END PRIVATE KEY-----");
         // Reserve the full capacity, so that no reallocation leaves a copy of the key in memory.
         let length: usize = self.base64.iter().map(|part| part.len()).sum();
         let mut pem = Zeroizing::new(String::with_capacity(begin.len() + length + end.len()));

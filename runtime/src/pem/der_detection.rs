@@ -60,9 +60,7 @@ pub(super) fn strip_der_header(der: &[u8]) -> Option<&[u8]> {
         if digits.len() > 4 {
             return None;
         }
-        let length = digits
-            .iter()
-            .fold(0, |length, digit| (length << 8) | usize::from(*digit));
+        let length = digits.iter().fold(0, |length, digit| (length << 8) | usize::from(*digit));
         (length, content)
     };
     (content.len() == length).then_some(content)

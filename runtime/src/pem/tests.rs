@@ -23,11 +23,7 @@ static CERTIFIED_KEYS: LazyLock<Vec<CertifiedKey>> = LazyLock::new(|| {
 });
 
 fn pem(index: usize) -> String {
-    CERTIFIED_KEYS[index]
-        .certificate
-        .pem()
-        .trim_end()
-        .replace("\r\n", "\n")
+    CERTIFIED_KEYS[index].certificate.pem().trim_end().replace("\r\n", "\n")
 }
 
 fn der(index: usize) -> Vec<u8> {
@@ -47,22 +43,13 @@ fn parses_certificates_in_all_common_layouts() {
         ("as written", both.clone()),
         ("joined without a line's end", format!("{one}{two}")),
         ("byte-order mark", format!("\u{feff}{both}")),
-        (
-            "a mark in each file",
-            format!("\u{feff}{one}\r\n\u{feff}{two}"),
-        ),
+        ("a mark in each file", format!("\u{feff}{one}\r\n\u{feff}{two}")),
         ("CRLF", both.replace('\n', "\r\n")),
         ("CR", both.replace('\n', "\r")),
         ("indented", both.replace('\n', "\n    ")),
         ("spaces behind lines", both.replace('\n', " \t\n")),
-        (
-            "line ends of JSON",
-            format!("{{\"crt\": \"{}\"}}", both.replace('\n', "\\n")),
-        ),
-        (
-            "in one line",
-            format!("{}\n{}", one.replace('\n', " "), two.replace('\n', "")),
-        ),
+        ("line ends of JSON", format!("{{\"crt\": \"{}\"}}", both.replace('\n', "\\n"))),
+        ("in one line", format!("{}\n{}", one.replace('\n', " "), two.replace('\n', ""))),
         ("empty lines", both.replace('\n', "\n\n")),
         ("old label", both.replace("CERTIFICATE", "X509 CERTIFICATE")),
         (
@@ -110,18 +97,12 @@ fn errors_identify_corrupt_or_unexpected_content() {
             format!("{two}\n{}", one.replace("-----B", "----- B")),
             &format!("line {begin} is malformed"),
         ),
-        (
-            format!("{two}\n{}", one.replace("-----END", "")),
-            &format!("line {end} is malformed"),
-        ),
+        (format!("{two}\n{}", one.replace("-----END", "")), &format!("line {end} is malformed")),
         (
             format!("{two}\n{}", &one[..one.len() - 30]),
             &format!("block at line {begin} is unterminated"),
         ),
-        (
-            format!("# Lab{one}\n{two}"),
-            "END CERTIFICATE marker without a matching BEGIN",
-        ),
+        (format!("# Lab{one}\n{two}"), "END CERTIFICATE marker without a matching BEGIN"),
         (
             one.replace("CERTIFICATE", "TRUSTED CERTIFICATE"),
             "`openssl x509 -in a.pem -out a.pem.pem`",
@@ -145,10 +126,7 @@ fn parses_openssl_key_formats_and_explains_unsupported_ones() {
         -----BEGIN EC PRIVATE KEY-----\nMAMCAQE=\n-----END EC PRIVATE KEY-----\n";
     assert!(matches!(read(sec1.as_bytes()), Ok(PrivateKeyDer::Sec1(_))));
     let pkcs1 = sec1.replace("EC PRIVATE", "RSA PRIVATE");
-    assert!(matches!(
-        read(pkcs1.as_bytes()),
-        Ok(PrivateKeyDer::Pkcs1(_))
-    ));
+    assert!(matches!(read(pkcs1.as_bytes()), Ok(PrivateKeyDer::Pkcs1(_))));
 
     let legacy = sec1.replace(
         "KEY-----\nMAM",

@@ -83,19 +83,14 @@ impl ConnectionLimiter {
             return AdmitOutcome::Admitted;
         }
         connections.retain(|entry| !entry.task.is_finished());
-        let pending = connections
-            .iter()
-            .filter(|entry| !entry.usage.is_busy())
-            .count();
+        let pending = connections.iter().filter(|entry| !entry.usage.is_busy()).count();
         let limit = self
             .max_connections
             .min(connections.len() + MAX_PENDING_CONNECTIONS.saturating_sub(pending));
         // Schedule the next scan for when the list has grown by 1/16. Closed connections use memory
         // until a scan removes them.
-        self.rescan_threshold.store(
-            limit.min(connections.len() + connections.len() / 16),
-            Ordering::Relaxed,
-        );
+        self.rescan_threshold
+            .store(limit.min(connections.len() + connections.len() / 16), Ordering::Relaxed);
         if connections.len() < limit {
             return AdmitOutcome::Admitted;
         }
@@ -106,16 +101,12 @@ impl ConnectionLimiter {
                 .or_else(|| {
                     // If all connections are busy, evict from the client with the most connections.
                     // That client must have at least two more connections than the new client.
-                    let source_count = connections
-                        .iter()
-                        .filter(|entry| entry.source == source)
-                        .count();
+                    let source_count =
+                        connections.iter().filter(|entry| entry.source == source).count();
                     let victim = pick_eviction_candidate(&connections, |_| 1)?;
                     let holder = connections.get(victim)?.source;
-                    let holder_count = connections
-                        .iter()
-                        .filter(|entry| entry.source == holder)
-                        .count();
+                    let holder_count =
+                        connections.iter().filter(|entry| entry.source == holder).count();
                     (holder_count > source_count + 1).then_some(victim)
                 });
         match victim {
@@ -134,11 +125,7 @@ impl ConnectionLimiter {
         usage: Arc<ConnectionUsage>,
         task: AbortHandle,
     ) {
-        self.lock_connections().push(TrackedConnection {
-            source,
-            usage,
-            task,
-        });
+        self.lock_connections().push(TrackedConnection { source, usage, task });
     }
 
     /// Reserves buffer space for incoming request data.
@@ -164,9 +151,7 @@ impl ConnectionLimiter {
                 .map(|(entry, _)| entry);
             match largest {
                 Some(entry)
-                    if connections
-                        .get(entry)
-                        .is_some_and(|it| !Arc::ptr_eq(&it.usage, usage)) =>
+                    if connections.get(entry).is_some_and(|it| !Arc::ptr_eq(&it.usage, usage)) =>
                 {
                     self.evict_connection(&mut connections, entry);
                 }
@@ -212,10 +197,7 @@ fn pick_eviction_candidate(
     for entry in connections {
         *totals.entry(entry.source).or_default() += weight(entry);
     }
-    let candidates = connections
-        .iter()
-        .enumerate()
-        .filter(|(_, it)| weight(it) > 0);
+    let candidates = connections.iter().enumerate().filter(|(_, it)| weight(it) > 0);
     candidates
         // Iterate in reverse, so that the oldest connection wins a tie. `max_by_key` returns the
         // last maximum.
@@ -247,11 +229,7 @@ mod tests {
     }
 
     fn remaining_sources(limiter: &ConnectionLimiter) -> Vec<IpAddr> {
-        limiter
-            .lock_connections()
-            .iter()
-            .map(|entry| entry.source)
-            .collect()
+        limiter.lock_connections().iter().map(|entry| entry.source).collect()
     }
 
     #[tokio::test]
@@ -264,10 +242,7 @@ mod tests {
             AdmitOutcome::Rejected,
             "this address already has the most connections"
         );
-        assert_eq!(
-            limiter.admit_connection(address(4)),
-            AdmitOutcome::EvictedOther
-        );
+        assert_eq!(limiter.admit_connection(address(4)), AdmitOutcome::EvictedOther);
         assert_eq!(remaining_sources(&limiter), [2, 3, 3].map(address));
         assert_eq!(limiter.admit_connection(address(4)), AdmitOutcome::Admitted);
     }
@@ -276,10 +251,7 @@ mod tests {
     async fn evicts_partial_request_before_busy_connection() {
         let mut tasks = JoinSet::new();
         let limiter = full_limiter(&mut tasks, &[(3, true), (3, true), (3, true), (2, false)]);
-        assert_eq!(
-            limiter.admit_connection(address(3)),
-            AdmitOutcome::EvictedOther
-        );
+        assert_eq!(limiter.admit_connection(address(3)), AdmitOutcome::EvictedOther);
         assert_eq!(remaining_sources(&limiter), [3, 3, 3].map(address));
     }
 
@@ -290,23 +262,14 @@ mod tests {
         limiter.max_bytes = 100;
         let usages: Vec<_> = {
             let connections = limiter.lock_connections();
-            connections
-                .iter()
-                .map(|entry| Arc::clone(&entry.usage))
-                .collect()
+            connections.iter().map(|entry| Arc::clone(&entry.usage)).collect()
         };
         assert!(limiter.reserve_bytes(&usages[0], 40));
         assert!(limiter.reserve_bytes(&usages[1], 20));
         assert!(limiter.reserve_bytes(&usages[2], 40));
-        assert!(
-            limiter.reserve_bytes(&usages[0], 5),
-            "another request is evicted"
-        );
+        assert!(limiter.reserve_bytes(&usages[0], 5), "another request is evicted");
         assert_eq!(remaining_sources(&limiter), [2, 3].map(address));
-        assert!(
-            !limiter.reserve_bytes(&usages[0], 50),
-            "this request is now the largest"
-        );
+        assert!(!limiter.reserve_bytes(&usages[0], 50), "this request is now the largest");
         limiter.release_bytes(&usages[0]);
         assert_eq!(limiter.buffered_bytes.load(Ordering::Relaxed), 20);
     }

@@ -37,13 +37,7 @@ impl FileWatcher {
 fn read_file_metadata(paths: &[PathBuf]) -> Vec<FileMetadataSnapshot> {
     let stamp = |path: &PathBuf| {
         let data = std::fs::metadata(path).ok()?;
-        Some((
-            data.dev(),
-            data.ino(),
-            data.mtime(),
-            data.mtime_nsec(),
-            data.size(),
-        ))
+        Some((data.dev(), data.ino(), data.mtime(), data.mtime_nsec(), data.size()))
     };
     paths.iter().map(stamp).collect()
 }

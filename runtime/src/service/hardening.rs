@@ -23,10 +23,7 @@ pub fn apply() -> HardeningStatus {
     let undumpable = prctl::set_dumpable(false).is_ok()
         & setrlimit(Resource::RLIMIT_CORE, 0, 0).is_ok()
         & prctl::set_no_new_privs().is_ok();
-    HardeningStatus {
-        undumpable,
-        memory_locked: lock_memory(),
-    }
+    HardeningStatus { undumpable, memory_locked: lock_memory() }
 }
 
 /// Locks all current and future memory mappings, so that keys are never swapped out. Returns

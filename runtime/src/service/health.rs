@@ -37,14 +37,12 @@ impl Health {
 
     /// Marks a component as ready, so that it no longer fails the readiness check.
     pub fn unblock_readiness(&self, name: &'static str) {
-        self.inner
-            .send_if_modified(|state| state.blockers.remove(name).is_some());
+        self.inner.send_if_modified(|state| state.blockers.remove(name).is_some());
     }
 
     /// Marks the process as permanently failed, so that liveness checks fail from now on.
     pub fn mark_failed(&self, reason: impl Into<String>) {
-        self.inner
-            .send_modify(|state| state.fatal_error = Some(reason.into()));
+        self.inner.send_modify(|state| state.fatal_error = Some(reason.into()));
     }
 
     /// Returns `Ok` if the process is ready. Otherwise the error has a `name: reason` line for each
@@ -54,17 +52,9 @@ impl Health {
         if state.blockers.is_empty() && state.fatal_error.is_none() {
             return Ok(());
         }
-        let mut lines: Vec<String> = state
-            .blockers
-            .iter()
-            .map(|(name, reason)| format!("{name}: {reason}"))
-            .collect();
-        lines.extend(
-            state
-                .fatal_error
-                .as_ref()
-                .map(|reason| format!("failed: {reason}")),
-        );
+        let mut lines: Vec<String> =
+            state.blockers.iter().map(|(name, reason)| format!("{name}: {reason}")).collect();
+        lines.extend(state.fatal_error.as_ref().map(|reason| format!("failed: {reason}")));
         Err(lines.join("\n"))
     }
 
@@ -102,9 +92,6 @@ mod tests {
         let health = Health::new();
         health.mark_failed("disk full");
         assert_eq!(health.check_liveness(), Err("disk full".to_owned()));
-        assert_eq!(
-            health.check_readiness(),
-            Err("failed: disk full".to_owned())
-        );
+        assert_eq!(health.check_readiness(), Err("failed: disk full".to_owned()));
     }
 }

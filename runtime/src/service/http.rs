@@ -89,10 +89,7 @@ pub struct HttpClientInfo {
 impl HttpClientInfo {
     /// Creates the record of a client that presented no TLS certificate.
     pub(crate) const fn unauthenticated(address: SocketAddr) -> Self {
-        Self {
-            address,
-            certificate: None,
-        }
+        Self { address, certificate: None }
     }
 }
 
@@ -111,10 +108,7 @@ pub(crate) async fn serve<S, F>(
     F: Future<Output = Option<(S, HttpClientInfo)>> + Send + 'static,
 {
     let mut tasks = JoinSet::new();
-    let limiter = Arc::new(ConnectionLimiter::new(
-        endpoint.max_connections,
-        MAX_BUFFERED_BYTES,
-    ));
+    let limiter = Arc::new(ConnectionLimiter::new(endpoint.max_connections, MAX_BUFFERED_BYTES));
     let mut last_warning: Option<Instant> = None;
     loop {
         let accepted = tokio::select! {

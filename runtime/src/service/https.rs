@@ -35,13 +35,7 @@ pub async fn serve(
         // Read the TLS configuration for each connection, because the credentials may have been
         // rotated.
         let acceptor = TlsAcceptor::from(tls.borrow().clone());
-        accept_tls_connection(
-            endpoint.name,
-            acceptor,
-            stream,
-            peer,
-            Arc::clone(&log_limiter),
-        )
+        accept_tls_connection(endpoint.name, acceptor, stream, peer, Arc::clone(&log_limiter))
     })
     .await;
 }
@@ -58,13 +52,7 @@ async fn accept_tls_connection(
             let chain = stream.get_ref().1.peer_certificates();
             let leaf = chain.and_then(<[_]>::first);
             let certificate = leaf.map(|leaf| Arc::new(leaf.clone().into_owned()));
-            return Some((
-                stream,
-                HttpClientInfo {
-                    address: peer,
-                    certificate,
-                },
-            ));
+            return Some((stream, HttpClientInfo { address: peer, certificate }));
         }
         Ok(Err(error)) => error.to_string(),
         Err(_) => "TLS handshake timed out".to_owned(),

@@ -48,10 +48,7 @@ pub async fn run_stream<T: DeserializeOwned>(
         loop {
             let value = tokio::time::timeout(idle_timeout, read_line(&mut reader, max_bytes));
             let timed_out = |_| {
-                io::Error::new(
-                    io::ErrorKind::TimedOut,
-                    "timed out waiting for data from the peer",
-                )
+                io::Error::new(io::ErrorKind::TimedOut, "timed out waiting for data from the peer")
             };
             handle(value.await.map_err(timed_out)??)?;
         }
@@ -70,9 +67,9 @@ async fn read_line<T: DeserializeOwned>(
     let length = reader.take(max_bytes).read_until(b'\n', &mut line).await?;
     match line.last() {
         Some(b'\n') => Ok(serde_json::from_slice(&line)?),
-        _ if length as u64 == max_bytes => Err(io::Error::other(format!(
-            "a received message is longer than {max_bytes} bytes"
-        ))),
+        _ if length as u64 == max_bytes => {
+            Err(io::Error::other(format!("a received message is longer than {max_bytes} bytes")))
+        }
         _ => Err(io::Error::other("the peer closed the stream")),
     }
 }
@@ -102,18 +99,8 @@ mod tests {
     async fn stream_fails_on_close_idle_timeout_or_oversized_line() {
         for (input, close, values, error) in [
             ("1\n2\n3", true, vec![1, 2], "the peer closed the stream"),
-            (
-                "1\n",
-                false,
-                vec![1],
-                "timed out waiting for data from the peer",
-            ),
-            (
-                "1\n123456789\n",
-                false,
-                vec![1],
-                "a received message is longer than 8 bytes",
-            ),
+            ("1\n", false, vec![1], "timed out waiting for data from the peer"),
+            ("1\n123456789\n", false, vec![1], "a received message is longer than 8 bytes"),
         ] {
             assert_eq!(receive(input, close).await, (values, error.to_owned()));
         }

@@ -27,12 +27,7 @@ pub struct LogArguments {
     pub log_format: LogFormat,
     /// OTLP/HTTP collector to send traces to, such as `http://collector.example:4318`; tracing is
     /// off if unset
-    #[arg(
-        long,
-        env = "OTEL_EXPORTER_OTLP_ENDPOINT",
-        global = true,
-        value_name = "URL"
-    )]
+    #[arg(long, env = "OTEL_EXPORTER_OTLP_ENDPOINT", global = true, value_name = "URL")]
     pub traces_endpoint: Option<String>,
 }
 
@@ -40,9 +35,7 @@ impl LogArguments {
     /// Returns the URL of the trace collector. An empty value, as from a blank environment
     /// variable, counts as unset.
     pub fn trace_collector_url(&self) -> Option<&str> {
-        self.traces_endpoint
-            .as_deref()
-            .filter(|endpoint| !endpoint.is_empty())
+        self.traces_endpoint.as_deref().filter(|endpoint| !endpoint.is_empty())
     }
 }
 
@@ -64,9 +57,7 @@ pub fn init(binary_name: &'static str, arguments: &LogArguments) -> Result<(), L
             arguments.log
         ))
     })?;
-    let builder = tracing_subscriber::fmt()
-        .with_env_filter(filter)
-        .with_writer(std::io::stderr);
+    let builder = tracing_subscriber::fmt().with_env_filter(filter).with_writer(std::io::stderr);
     let installed = match arguments.log_format {
         LogFormat::Text => builder.with_ansi(false).finish().try_init(),
         LogFormat::Json => builder.json().flatten_event(true).finish().try_init(),

@@ -68,9 +68,7 @@ mod tests {
         // Read through `/proc/self/mem`, because dereferencing freed memory is undefined behaviour.
         let read = std::os::unix::fs::FileExt::read_at(&file, &mut bytes, offset);
         // The read fails if the page was unmapped, which also means that no data remains.
-        read.map_or(0, |read| {
-            bytes[..read].iter().filter(|it| **it == 0xa5).count()
-        })
+        read.map_or(0, |read| bytes[..read].iter().filter(|it| **it == 0xa5).count())
     }
 
     #[test]

@@ -194,10 +194,7 @@ mod tests {
         file.read_to_string(&mut lines).expect("lines");
         assert_eq!(lines.lines().count(), 1, "{lines}");
         let expected = "the door was opened code=\"opened\" side=\"front\" steps=3\n";
-        assert!(
-            lines.contains(" WARN ") && lines.ends_with(expected),
-            "{lines}"
-        );
+        assert!(lines.contains(" WARN ") && lines.ends_with(expected), "{lines}");
 
         let mut registry = Registry::with_prefix("house");
         registry.register_collector(Box::new(EventCountCollector(ALL)));

@@ -74,9 +74,8 @@ fn convert_to_prometheus_text(open_metrics: &str) -> String {
     for line in open_metrics.lines() {
         if let Some(described) = line.strip_prefix("# HELP ") {
             help = described.split_once(' ').map_or("", |(_, help)| help);
-        } else if let Some((name, kind)) = line
-            .strip_prefix("# TYPE ")
-            .and_then(|typed| typed.split_once(' '))
+        } else if let Some((name, kind)) =
+            line.strip_prefix("# TYPE ").and_then(|typed| typed.split_once(' '))
         {
             let (suffix, kind) = match kind {
                 "counter" => ("_total", kind),
@@ -84,9 +83,7 @@ fn convert_to_prometheus_text(open_metrics: &str) -> String {
                 "unknown" => ("", "untyped"),
                 _ => ("", kind),
             };
-            text.push_str(&format!(
-                "# HELP {name}{suffix} {help}\n# TYPE {name}{suffix} {kind}\n"
-            ));
+            text.push_str(&format!("# HELP {name}{suffix} {help}\n# TYPE {name}{suffix} {kind}\n"));
         } else if !line.starts_with('#') {
             text.push_str(line);
             text.push('\n');
@@ -121,10 +118,7 @@ mod tests {
                 MetricsFormat::Classic,
             ),
             ("application/openmetrics-text;q=0", MetricsFormat::Classic),
-            (
-                "application/openmetrics-text;version=7.0.0",
-                MetricsFormat::Classic,
-            ),
+            ("application/openmetrics-text;version=7.0.0", MetricsFormat::Classic),
             ("text/plain;version=0.0.4", MetricsFormat::Classic),
             ("*/*", MetricsFormat::Classic),
             (";=,", MetricsFormat::Classic),
@@ -133,10 +127,7 @@ mod tests {
         }
         assert_eq!(MetricsFormat::negotiate([]), MetricsFormat::Classic);
         let separate_headers = ["text/plain;q=0.5", "application/openmetrics-text"];
-        assert_eq!(
-            MetricsFormat::negotiate(separate_headers),
-            MetricsFormat::OpenMetrics
-        );
+        assert_eq!(MetricsFormat::negotiate(separate_headers), MetricsFormat::OpenMetrics);
     }
 
     #[test]
@@ -150,9 +141,7 @@ mod tests {
             "# HELP turns_total How often it turned.\n# TYPE turns_total counter\nturns_total 0\n\
              # HELP build_info What runs.\n# TYPE build_info gauge\nbuild_info{version=\"1\"} 1\n"
         );
-        let text = MetricsFormat::OpenMetrics
-            .encode(&registry)
-            .expect("written");
+        let text = MetricsFormat::OpenMetrics.encode(&registry).expect("written");
         assert!(text.contains("# TYPE turns counter\n"), "{text}");
         assert!(text.ends_with("# EOF\n"), "{text}");
     }

@@ -60,13 +60,9 @@ pub async fn serve(
 
 /// Like [`serve`], for a router with additional routes.
 pub async fn serve_router(listener: TcpListener, router: Router, shutdown: Shutdown) {
-    http::serve(
-        METRICS_CONNECTION_LIMITS,
-        listener,
-        router,
-        shutdown,
-        |stream, peer| std::future::ready(Some((stream, HttpClientInfo::unauthenticated(peer)))),
-    )
+    http::serve(METRICS_CONNECTION_LIMITS, listener, router, shutdown, |stream, peer| {
+        std::future::ready(Some((stream, HttpClientInfo::unauthenticated(peer))))
+    })
     .await;
 }
 

@@ -59,12 +59,7 @@ impl Shutdown {
     pub async fn wait(&mut self) {
         // Wait forever if the channel is closed. With no sender left, shutdown can never be
         // requested.
-        if self
-            .receiver
-            .wait_for(|requested| *requested)
-            .await
-            .is_err()
-        {
+        if self.receiver.wait_for(|requested| *requested).await.is_err() {
             std::future::pending::<()>().await;
         }
     }

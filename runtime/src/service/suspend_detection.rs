@@ -29,11 +29,7 @@ pub struct ClockSnapshot {
 
 impl ClockSnapshot {
     pub fn capture() -> Self {
-        Self {
-            monotonic: now(),
-            wall: since_epoch(),
-            boot: since_boot(),
-        }
+        Self { monotonic: now(), wall: since_epoch(), boot: since_boot() }
     }
 
     /// Estimates how long the machine was suspended since the clock reading `earlier`.
@@ -66,36 +62,17 @@ mod tests {
     #[test]
     fn detects_suspension_from_wall_or_boot_clock() {
         let second = Duration::from_secs(1);
-        let earlier = ClockSnapshot {
-            monotonic: now(),
-            wall: 1_000 * second,
-            boot: 50 * second,
-        };
+        let earlier = ClockSnapshot { monotonic: now(), wall: 1_000 * second, boot: 50 * second };
         let later = |wall: u32, boot: u32| ClockSnapshot {
             monotonic: earlier.monotonic + 2 * second,
             wall: wall * second,
             boot: boot * second,
         };
-        assert_eq!(
-            later(1_002, 52).estimate_suspend_duration(&earlier),
-            Duration::ZERO
-        );
-        assert_eq!(
-            later(1_017, 52).estimate_suspend_duration(&earlier),
-            15 * second
-        );
-        assert_eq!(
-            later(1_002, 67).estimate_suspend_duration(&earlier),
-            15 * second
-        );
-        assert_eq!(
-            later(1_017, 67).estimate_suspend_duration(&earlier),
-            15 * second
-        );
+        assert_eq!(later(1_002, 52).estimate_suspend_duration(&earlier), Duration::ZERO);
+        assert_eq!(later(1_017, 52).estimate_suspend_duration(&earlier), 15 * second);
+        assert_eq!(later(1_002, 67).estimate_suspend_duration(&earlier), 15 * second);
+        assert_eq!(later(1_017, 67).estimate_suspend_duration(&earlier), 15 * second);
         // A wall clock that was stepped back does not indicate a suspension.
-        assert_eq!(
-            later(400, 52).estimate_suspend_duration(&earlier),
-            Duration::ZERO
-        );
+        assert_eq!(later(400, 52).estimate_suspend_duration(&earlier), Duration::ZERO);
     }
 }

@@ -94,10 +94,7 @@ mod tests {
             "READY=1\nSTATUS=not ready: keys: not registered yet; routes: refused"
         );
         health.unblock_readiness("routes");
-        assert_eq!(
-            receive(&manager).await,
-            "STATUS=not ready: keys: not registered yet"
-        );
+        assert_eq!(receive(&manager).await, "STATUS=not ready: keys: not registered yet");
         // An unchanged blocker must not trigger a notification.
         health.block_readiness("keys", "not registered yet");
         health.unblock_readiness("keys");

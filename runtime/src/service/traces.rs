@@ -84,11 +84,7 @@ impl<'a> Span<'a> {
             .span_builder(name)
             .with_start_time(to_system_time(started, now))
             .start_with_context(tracer, parent);
-        Self {
-            tracer,
-            context: parent.with_span(span),
-            now,
-        }
+        Self { tracer, context: parent.with_span(span), now }
     }
 
     /// Sets an attribute on the span.
@@ -109,9 +105,7 @@ impl<'a> Span<'a> {
     }
 
     fn end(&self, at: Instant) {
-        self.context
-            .span()
-            .end_with_timestamp(to_system_time(at, self.now));
+        self.context.span().end_with_timestamp(to_system_time(at, self.now));
     }
 }
 
@@ -137,10 +131,7 @@ impl LazyTraceExporter {
     /// Configures span export to the collector at `address`, without connecting yet.
     fn new(binary_name: &'static str, address: &str) -> Result<Self, String> {
         let uri = address.parse::<Uri>().ok();
-        if !matches!(
-            uri.as_ref().and_then(Uri::scheme_str),
-            Some("http" | "https")
-        ) {
+        if !matches!(uri.as_ref().and_then(Uri::scheme_str), Some("http" | "https")) {
             // Omit the collector URL from the error, because the URL may contain a password.
             let advice = "the trace collector address is not an HTTP(S) URL; use a URL such as `http://collector.example:4318`";
             return Err(advice.to_owned());
@@ -157,14 +148,9 @@ impl LazyTraceExporter {
                 .with_resource(build_otel_resource(binary_name))
                 .with_batch_exporter(exporter)
                 .build();
-            ExportPipeline {
-                tracer: provider.tracer("getvpn"),
-                provider,
-            }
+            ExportPipeline { tracer: provider.tracer("getvpn"), provider }
         };
-        Ok(Self {
-            pipeline: LazyLock::new(Box::new(start)),
-        })
+        Ok(Self { pipeline: LazyLock::new(Box::new(start)) })
     }
 
     fn record(&self, name: &'static str, started: Instant, describe: impl FnOnce(&Span<'_>)) {

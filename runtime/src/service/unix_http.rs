@@ -22,9 +22,7 @@ pub fn send_request(
         crate::http_client::send_request(stream, method, path, body).await
     };
     let run = || {
-        let runtime = tokio::runtime::Builder::new_current_thread()
-            .enable_all()
-            .build()?;
+        let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build()?;
         runtime.block_on(async { tokio::time::timeout(REQUEST_TIMEOUT, exchange).await? })
     };
     // Run the request on a new thread. The caller's thread may already be inside a tokio runtime,

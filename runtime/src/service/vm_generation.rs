@@ -21,11 +21,7 @@ impl VmGenerationWatcher {
     /// Subscribes to kernel uevents, or logs a warning if that fails. Must be called inside a tokio
     /// runtime.
     pub fn watch() -> Self {
-        Self(
-            open_uevent_socket()
-                .inspect_err(warn_uevents_unavailable)
-                .ok(),
-        )
+        Self(open_uevent_socket().inspect_err(warn_uevents_unavailable).ok())
     }
 
     /// Waits until the VM generation ID changes, which happens when the VM is cloned or restored.

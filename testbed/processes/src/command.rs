@@ -77,10 +77,7 @@ fn run_and_capture(
     wait: impl FnOnce(&mut Child) -> std::io::Result<Result<ExitStatus, String>>,
 ) -> Result<String, Error> {
     let name = format_command(command);
-    let cannot_start = |source| Error::Start {
-        command: name.clone(),
-        source,
-    };
+    let cannot_start = |source| Error::Start { command: name.clone(), source };
     let mut child = command
         .stdin(Stdio::piped())
         .stdout(Stdio::piped())
@@ -95,15 +92,10 @@ fn run_and_capture(
         // output explain why.
         pipe.map(|mut pipe| pipe.write_all(input.as_bytes()))
     });
-    let [output, errors] = [
-        child.stdout.take().map(spawn_reader),
-        child.stderr.take().map(spawn_reader),
-    ];
+    let [output, errors] =
+        [child.stdout.take().map(spawn_reader), child.stderr.take().map(spawn_reader)];
     let outcome = wait(&mut child).map_err(cannot_start)?;
-    let status = outcome.map_err(|reason| Error::Stopped {
-        command: name.clone(),
-        reason,
-    })?;
+    let status = outcome.map_err(|reason| Error::Stopped { command: name.clone(), reason })?;
     let [output, errors] = [output, errors].map(|reader| {
         let text = reader.and_then(|reader| reader.join().ok());
         text.unwrap_or_default()
@@ -111,11 +103,7 @@ fn run_and_capture(
     if status.success() {
         return Ok(output);
     }
-    let diagnostics = if errors.trim().is_empty() {
-        output
-    } else {
-        errors
-    };
+    let diagnostics = if errors.trim().is_empty() { output } else { errors };
     Err(Error::Failed {
         command: name,
         message: format!("{status}: {}", last_lines(&diagnostics, ERROR_TAIL_LINES)),
@@ -133,14 +121,8 @@ fn spawn_reader(mut reader: impl Read + Send + 'static) -> JoinHandle<String> {
 
 /// Looks up an executable in `PATH`, then in the standard system directories.
 pub fn find_executable(program: &str) -> Option<PathBuf> {
-    const SYSTEM_DIRECTORIES: [&str; 6] = [
-        "/usr/local/go/bin",
-        "/usr/local/sbin",
-        "/usr/sbin",
-        "/sbin",
-        "/usr/bin",
-        "/bin",
-    ];
+    const SYSTEM_DIRECTORIES: [&str; 6] =
+        ["/usr/local/go/bin", "/usr/local/sbin", "/usr/sbin", "/sbin", "/usr/bin", "/bin"];
     let path = std::env::var_os("PATH").unwrap_or_default();
     std::env::split_paths(&path)
         .chain(SYSTEM_DIRECTORIES.map(PathBuf::from))
@@ -151,9 +133,7 @@ pub fn find_executable(program: &str) -> Option<PathBuf> {
 /// Returns the end of `text`, limited to the given number of lines.
 pub fn last_lines(text: &str, lines: usize) -> String {
     let all: Vec<&str> = text.trim_end().lines().collect();
-    all.get(all.len().saturating_sub(lines)..)
-        .unwrap_or_default()
-        .join("\n")
+    all.get(all.len().saturating_sub(lines)..).unwrap_or_default().join("\n")
 }
 
 /// Returns the last lines of a file, or an empty string if the file cannot be read.
@@ -196,11 +176,7 @@ mod tests {
         // is killed too.
         let marker = std::env::temp_dir().join(format!("getvpn-forked-{}", std::process::id()));
         let mut command = shell(r#"sleep 600 & : > "$MARKER"; wait"#);
-        let late = || {
-            std::fs::remove_file(&marker)
-                .is_ok()
-                .then(|| "late".to_owned())
-        };
+        let late = || std::fs::remove_file(&marker).is_ok().then(|| "late".to_owned());
         let error = run_cancellable(command.env("MARKER", &marker), late)
             .expect_err("the command should be cancelled");
         assert!(error.to_string().contains("late"), "{error}");

@@ -25,10 +25,7 @@ pub use stat::{ProcStat, collect_process_tree};
 #[derive(Debug, thiserror::Error)]
 pub enum Error {
     #[error("cannot start `{command}`: {source}")]
-    Start {
-        command: String,
-        source: std::io::Error,
-    },
+    Start { command: String, source: std::io::Error },
     #[error("`{command}` failed: {message}")]
     Failed {
         command: String,
@@ -41,14 +38,7 @@ pub enum Error {
     #[error("process {pid} did not exit within {} s", after.as_secs())]
     StillRunning { pid: i32, after: Duration },
     #[error("cannot send {signal} to process {pid}: {source}")]
-    Signal {
-        signal: &'static str,
-        pid: i32,
-        source: nix::Error,
-    },
+    Signal { signal: &'static str, pid: i32, source: nix::Error },
     #[error("cannot open {}: {source}", path.display())]
-    Log {
-        path: PathBuf,
-        source: std::io::Error,
-    },
+    Log { path: PathBuf, source: std::io::Error },
 }

@@ -29,10 +29,7 @@ const LOG_TAIL_LINES: usize = 20;
 
 /// Starts a command in the background and appends its stdout and stderr to `log`.
 pub fn spawn(command: &mut Command, log: &Path) -> Result<Child, Error> {
-    let log_error = |source| Error::Log {
-        path: log.to_owned(),
-        source,
-    };
+    let log_error = |source| Error::Log { path: log.to_owned(), source };
     let mut options = OpenOptions::new();
     options.create(true).append(true).mode(0o600);
     let output = options.open(log).map_err(log_error)?;
@@ -42,10 +39,7 @@ pub fn spawn(command: &mut Command, log: &Path) -> Result<Child, Error> {
         .stdout(output)
         .stderr(errors)
         .spawn()
-        .map_err(|source| Error::Start {
-            command: format_command(command),
-            source,
-        })
+        .map_err(|source| Error::Start { command: format_command(command), source })
 }
 
 /// A process, identified by PID and start time to guard against PID reuse.
@@ -62,10 +56,7 @@ impl ProcessRecord {
         // Detach the command with `setsid`. `setsid` execs without forking, so the command keeps
         // the spawned PID.
         let mut detached = Command::new("setsid");
-        detached
-            .arg(command.get_program())
-            .args(command.get_args())
-            .current_dir("/");
+        detached.arg(command.get_program()).args(command.get_args()).current_dir("/");
         for (name, value) in command.get_envs() {
             match value {
                 Some(value) => detached.env(name, value),
@@ -96,11 +87,7 @@ impl ProcessRecord {
         }
         match kill(Pid::from_raw(self.pid), signal) {
             Ok(()) | Err(Errno::ESRCH) => Ok(()),
-            Err(source) => Err(Error::Signal {
-                signal: signal.as_str(),
-                pid: self.pid,
-                source,
-            }),
+            Err(source) => Err(Error::Signal { signal: signal.as_str(), pid: self.pid, source }),
         }
     }
 
@@ -109,10 +96,7 @@ impl ProcessRecord {
         let start = Instant::now();
         while self.is_alive() {
             if start.elapsed() > timeout {
-                return Err(Error::StillRunning {
-                    pid: self.pid,
-                    after: timeout,
-                });
+                return Err(Error::StillRunning { pid: self.pid, after: timeout });
             }
             std::thread::sleep(POLL_INTERVAL);
         }
@@ -122,16 +106,12 @@ impl ProcessRecord {
 
 /// Kills the given processes and waits for them to exit.
 pub fn kill_all(pids: &[i32], timeout: Duration) -> Result<(), Error> {
-    let records: Vec<ProcessRecord> = pids
-        .iter()
-        .filter_map(|pid| ProcessRecord::from_pid(*pid))
-        .collect();
+    let records: Vec<ProcessRecord> =
+        pids.iter().filter_map(|pid| ProcessRecord::from_pid(*pid)).collect();
     for record in &records {
         record.send_signal(Signal::SIGKILL)?;
     }
-    records
-        .iter()
-        .try_for_each(|record| record.wait_for_exit(timeout))
+    records.iter().try_for_each(|record| record.wait_for_exit(timeout))
 }
 
 /// A background process that is terminated on drop.
@@ -147,10 +127,7 @@ pub struct Daemon {
 impl Daemon {
     /// Starts the process and appends its output to `log`.
     pub fn start(command: &mut Command, log: &Path) -> Result<Self, Error> {
-        Ok(Self {
-            child: spawn(command.process_group(0), log)?,
-            log: log.to_owned(),
-        })
+        Ok(Self { child: spawn(command.process_group(0), log)?, log: log.to_owned() })
     }
 
     pub fn id(&self) -> u32 {
@@ -173,10 +150,7 @@ impl Drop for Daemon {
         if self.has_exited() {
             return;
         }
-        let _ = kill(
-            Pid::from_raw(self.child.id().cast_signed()),
-            Signal::SIGTERM,
-        );
+        let _ = kill(Pid::from_raw(self.child.id().cast_signed()), Signal::SIGTERM);
         let deadline = Instant::now() + SHUTDOWN_TIMEOUT;
         while !self.has_exited() && Instant::now() < deadline {
             std::thread::sleep(POLL_INTERVAL);
@@ -195,18 +169,13 @@ mod tests {
         let mut child = Command::new("sleep").arg("60").spawn().expect("sleep");
         let current =
             ProcessRecord::from_pid(child.id().cast_signed()).expect("the child should be running");
-        let stale = ProcessRecord {
-            start_time: current.start_time + 1,
-            ..current
-        };
+        let stale = ProcessRecord { start_time: current.start_time + 1, ..current };
         assert!(!stale.is_alive());
         stale.send_signal(Signal::SIGKILL).expect("nothing to do");
         assert!(current.is_alive());
         current.send_signal(Signal::SIGKILL).expect("killed");
         let timeout = Duration::from_secs(60);
-        current
-            .wait_for_exit(timeout)
-            .expect("the child should exit");
+        current.wait_for_exit(timeout).expect("the child should exit");
         let _ = child.wait();
     }
 }

@@ -58,10 +58,7 @@ impl LabAdminClient {
                 message: error.to_string(),
             }
         })?;
-        Ok(Self {
-            core_namespace: lab.core_router_netns_name(),
-            tls: Arc::new(tls),
-        })
+        Ok(Self { core_namespace: lab.core_router_netns_name(), tls: Arc::new(tls) })
     }
 
     /// Sends one admin API request, trying each key server in turn.
@@ -74,11 +71,10 @@ impl LabAdminClient {
         request: impl AsyncFnOnce(&Client) -> Result<T, ClientError> + Send,
     ) -> Result<T, LabError> {
         let names = key_servers.iter().map(|node| node.name.as_str());
-        self.try_send_request(key_servers, timeout, request)?
-            .map_err(|error| LabError::Admin {
-                node: Vec::from_iter(names).join(", "),
-                message: runtime::format_error_chain(&error),
-            })
+        self.try_send_request(key_servers, timeout, request)?.map_err(|error| LabError::Admin {
+            node: Vec::from_iter(names).join(", "),
+            message: runtime::format_error_chain(&error),
+        })
     }
 
     /// Sends a request like [`Self::send_request`], but returns the admin API's `ClientError`
@@ -107,9 +103,7 @@ impl LabAdminClient {
     /// Queries one key server for its status. Fails with [`LabError::Admin`] if the server does not
     /// respond.
     pub fn fetch_status(&self, key_server: &Node) -> Result<ServerStatus, LabError> {
-        self.send_request(&[key_server], STATUS_TIMEOUT, async |client| {
-            client.status().await
-        })
+        self.send_request(&[key_server], STATUS_TIMEOUT, async |client| client.status().await)
     }
 
     /// Sends one request to the primary key server of a group, retrying while there is no primary.
@@ -137,20 +131,18 @@ impl LabAdminClient {
                 "no key server of group `{group}` is running: start the key servers with `lab heal`"
             )));
         }
-        wait::until(
-            "a primary key server",
-            PRIMARY_WAIT_TIMEOUT,
-            || match self.try_send_request(&running, REQUEST_TIMEOUT, async |client| {
-                request(client).await
-            })? {
+        wait::until("a primary key server", PRIMARY_WAIT_TIMEOUT, || {
+            match self
+                .try_send_request(&running, REQUEST_TIMEOUT, async |client| request(client).await)?
+            {
                 Ok(response) => Ok(Ok(response)),
                 Err(error) if is_retryable(&error) => Ok(Err(runtime::format_error_chain(&error))),
                 Err(error) => Err(LabError::Admin {
                     node: names.join(", "),
                     message: runtime::format_error_chain(&error),
                 }),
-            },
-        )
+            }
+        })
     }
 }
 

@@ -47,10 +47,8 @@ pub fn apply(
     let binaries = preflight::check_host_requirements()?;
     let name = lab.name.clone();
     let provisioner = Provisioner::from_running_lab(&name, &plan)?;
-    let (existing, new): (Vec<&MemberPlan>, Vec<&MemberPlan>) = plan
-        .members
-        .iter()
-        .partition(|planned| lab.node(&planned.name).is_ok());
+    let (existing, new): (Vec<&MemberPlan>, Vec<&MemberPlan>) =
+        plan.members.iter().partition(|planned| lab.node(&planned.name).is_ok());
     let mut changed = Vec::new();
     for planned in &existing {
         let node = lab.node(&planned.name)?;
@@ -82,8 +80,7 @@ pub fn apply(
     lab.save()?;
     for planned in new {
         progress.begin_step(&planned.name);
-        lab.nodes
-            .push(provisioner.provision_member(planned, &binaries)?);
+        lab.nodes.push(provisioner.provision_member(planned, &binaries)?);
         lab.save()?;
         let (node, addresses) = (planned.name.as_str(), planned.addresses);
         network::attach_node(&name, &CoreRouterLink { node, addresses })?;
@@ -129,9 +126,7 @@ fn has_expected_policy_revisions(node: &Node, revisions: &[(u32, u64)]) -> bool 
     };
     let groups = status["groups"].as_array().cloned().unwrap_or_default();
     groups.iter().all(|group| {
-        let desired = revisions
-            .iter()
-            .find(|(number, _)| group["groupID"] == *number);
+        let desired = revisions.iter().find(|(number, _)| group["groupID"] == *number);
         group["registered"] == false
             || desired.is_none_or(|(_, revision)| group["policyRevision"] == *revision)
     })
@@ -146,9 +141,7 @@ fn check_topology_unchanged(lab: &Lab, plan: &LabPlan) -> Result<(), LabError> {
             lab.name
         )))
     };
-    let key_servers = plan
-        .key_servers()
-        .map(|it| (&it.name, it.addresses, it.priority));
+    let key_servers = plan.key_servers().map(|it| (&it.name, it.addresses, it.priority));
     let members = plan.members.iter().map(|it| (&it.name, it.addresses, 0));
     let planned: Vec<_> = key_servers.chain(members).collect();
     for (name, _, priority) in &planned {
@@ -170,13 +163,7 @@ fn check_topology_unchanged(lab: &Lab, plan: &LabPlan) -> Result<(), LabError> {
         }
     }
     let hosts = plan.sites.iter().filter(|site| site.has_host);
-    let hosts = hosts.map(|it| {
-        (
-            &it.name,
-            it.addresses,
-            plan.gateway_names_for_node(&it.name),
-        )
-    });
+    let hosts = hosts.map(|it| (&it.name, it.addresses, plan.gateway_names_for_node(&it.name)));
     let existing = lab.hosts.iter();
     if hosts.ne(existing.map(|it| (&it.name, it.addresses, it.behind.clone()))) {
         return reject("the sites behind members changed".to_owned());

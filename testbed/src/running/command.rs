@@ -18,9 +18,6 @@ pub(crate) fn run_ip_batch(namespace: Option<&str>, lines: &[String]) -> Result<
 
 /// Runs an `nft` script in a network namespace.
 pub(crate) fn run_nft_script(namespace: &str, script: &str) -> Result<(), LabError> {
-    run_with_input(
-        build_netns_command(namespace, "nft").args(["-f", "-"]),
-        script,
-    )?;
+    run_with_input(build_netns_command(namespace, "nft").args(["-f", "-"]), script)?;
     Ok(())
 }

@@ -13,10 +13,7 @@ pub struct ControlResponse {
 /// Sends one request to a member. Fails with [`LabError::Control`] if the socket is missing or the
 /// response is not HTTP.
 pub fn send_request(node: &Node, method: &str, path: &str) -> Result<ControlResponse, LabError> {
-    let failed = |message: String| LabError::Control {
-        node: node.name.clone(),
-        message,
-    };
+    let failed = |message: String| LabError::Control { node: node.name.clone(), message };
     let socket = node
         .control_socket
         .as_deref()
@@ -35,10 +32,7 @@ pub fn fetch_status(node: &Node) -> Result<serde_json::Value, LabError> {
     let response = send_request(node, "GET", "/v1/status")?;
     serde_json::from_str(&response.body).map_err(|error| LabError::Control {
         node: node.name.clone(),
-        message: format!(
-            "response with status {} is not valid JSON: {error}",
-            response.status
-        ),
+        message: format!("response with status {} is not valid JSON: {error}", response.status),
     })
 }
 

@@ -12,11 +12,7 @@ static INTERRUPTED: AtomicBool = AtomicBool::new(false);
 /// Catches SIGINT, SIGTERM and SIGHUP, so that they do not terminate the process. After a signal,
 /// `fail_if_interrupted` returns an error.
 pub fn install_signal_handlers() -> Result<(), LabError> {
-    for kind in [
-        SignalKind::interrupt(),
-        SignalKind::terminate(),
-        SignalKind::hangup(),
-    ] {
+    for kind in [SignalKind::interrupt(), SignalKind::terminate(), SignalKind::hangup()] {
         let runtime = tokio::runtime::Builder::new_current_thread()
             .enable_io()
             .build()

@@ -47,9 +47,7 @@ pub(super) fn run(interfaces: &[u16], ready_file: &Path) -> Result<(), LabError>
             // packet's GSO type. `ENETDOWN` means that an interface went down.
             Err(Errno::EAGAIN | Errno::EINVAL | Errno::ENETDOWN | Errno::EINTR) => continue,
             Err(error) => {
-                return Err(LabError::wrap_syscall_error("read a multicast packet")(
-                    error,
-                ));
+                return Err(LabError::wrap_syscall_error("read a multicast packet")(error));
             }
         };
         let Some(from) = from.filter(|from| from.pkttype() != PACKET_OUTGOING) else {
@@ -149,9 +147,7 @@ mod tests {
 
     fn ones_complement_sum(header: &[u8]) -> u16 {
         let words = header.chunks(2);
-        let mut sum: u32 = words
-            .map(|word| u32::from(word[0]) << 8 | u32::from(word[1]))
-            .sum();
+        let mut sum: u32 = words.map(|word| u32::from(word[0]) << 8 | u32::from(word[1])).sum();
         while sum > 0xffff {
             sum = (sum & 0xffff) + (sum >> 16);
         }

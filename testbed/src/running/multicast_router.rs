@@ -49,9 +49,7 @@ pub fn run(interfaces: &[String], ready_file: &Path) -> Result<(), LabError> {
         .iter()
         .map(|name| interface_index(name))
         .collect::<io::Result<_>>()
-        .map_err(LabError::wrap_syscall_error(
-            "find the core router's network interfaces",
-        ))?;
+        .map_err(LabError::wrap_syscall_error("find the core router's network interfaces"))?;
     let count = u8::try_from(indices.len()).unwrap_or(u8::MAX);
     let tables = MrouteTable::open(AddressFamily::Ipv4, &indices)
         .and_then(|ipv4| Ok((ipv4, MrouteTable::open(AddressFamily::Ipv6, &indices)?)));
@@ -67,9 +65,8 @@ pub fn run(interfaces: &[String], ready_file: &Path) -> Result<(), LabError> {
             PollFd::new(ipv4.socket.as_fd(), PollFlags::POLLIN),
             PollFd::new(ipv6.socket.as_fd(), PollFlags::POLLIN),
         ];
-        poll(&mut descriptors, PollTimeout::NONE).map_err(LabError::wrap_syscall_error(
-            "wait for multicast routing upcalls",
-        ))?;
+        poll(&mut descriptors, PollTimeout::NONE)
+            .map_err(LabError::wrap_syscall_error("wait for multicast routing upcalls"))?;
         for table in [&mut ipv4, &mut ipv6] {
             table
                 .handle_upcalls(count)
@@ -149,22 +146,14 @@ impl AddressFamily {
             }
             Self::Ipv6 => {
                 for address in [&upcall.source, &upcall.group] {
-                    value.extend(
-                        u16::try_from(libc::AF_INET6)
-                            .unwrap_or_default()
-                            .to_ne_bytes(),
-                    );
+                    value.extend(u16::try_from(libc::AF_INET6).unwrap_or_default().to_ne_bytes());
                     value.extend([0; 6]); // `sin6_port`, `sin6_flowinfo`
                     value.extend(address);
                     value.extend([0; 4]); // scope ID
                 }
                 value.extend(upcall.interface.to_ne_bytes());
                 value.extend([0; 2]); // padding
-                let mut set: u32 = if interfaces >= 32 {
-                    u32::MAX
-                } else {
-                    (1 << interfaces) - 1
-                };
+                let mut set: u32 = if interfaces >= 32 { u32::MAX } else { (1 << interfaces) - 1 };
                 set &= !(1_u32.checked_shl(u32::from(upcall.interface)).unwrap_or(0));
                 value.extend(set.to_ne_bytes());
                 value.extend([0; 28]); // Clear bits 32 to 255 of the output interface bitmap.
@@ -221,12 +210,7 @@ struct MrouteTable {
 impl MrouteTable {
     fn open(family: AddressFamily, indices: &[u16]) -> io::Result<Self> {
         let socket = family.open_mroute_socket()?;
-        socket_option::set(
-            &socket,
-            family.socket_option_level(),
-            MRT_INIT,
-            &1_i32.to_ne_bytes(),
-        )?;
+        socket_option::set(&socket, family.socket_option_level(), MRT_INIT, &1_i32.to_ne_bytes())?;
         for (number, index) in (0_u16..).zip(indices) {
             let value = family.encode_vifctl(number, *index);
             socket_option::set(&socket, family.socket_option_level(), MRT_ADD_VIF, &value)?;
@@ -263,11 +247,7 @@ mod tests {
     use super::*;
 
     fn upcall(interface: u16, address_len: usize) -> Upcall {
-        Upcall {
-            interface,
-            source: vec![1; address_len],
-            group: vec![2; address_len],
-        }
+        Upcall { interface, source: vec![1; address_len], group: vec![2; address_len] }
     }
 
     #[test]
@@ -275,10 +255,7 @@ mod tests {
         assert_eq!(AddressFamily::Ipv4.encode_vifctl(0, 1).len(), 16);
         assert_eq!(AddressFamily::Ipv6.encode_vifctl(0, 1).len(), 12);
         assert_eq!(AddressFamily::Ipv4.encode_route(&upcall(0, 4), 3).len(), 60);
-        assert_eq!(
-            AddressFamily::Ipv6.encode_route(&upcall(0, 16), 3).len(),
-            92
-        );
+        assert_eq!(AddressFamily::Ipv6.encode_route(&upcall(0, 16), 3).len(), 92);
     }
 
     #[test]

@@ -16,10 +16,8 @@ use super::name::{LabName, NETNS_DIRECTORY};
 
 /// Creates the given network namespaces with a single `ip` invocation.
 pub fn create(namespaces: &[String]) -> Result<(), LabError> {
-    let lines: Vec<String> = namespaces
-        .iter()
-        .map(|namespace| format!("netns add {namespace}"))
-        .collect();
+    let lines: Vec<String> =
+        namespaces.iter().map(|namespace| format!("netns add {namespace}")).collect();
     run_ip_batch(None, &lines)
 }
 
@@ -43,9 +41,8 @@ pub fn list(lab: &LabName) -> Vec<String> {
 
 /// Returns the sorted names of all labs that have a network namespace.
 pub fn list_labs() -> Vec<LabName> {
-    let mut found: Vec<LabName> = list_all()
-        .filter_map(|name| LabName::from_namespace(&name))
-        .collect();
+    let mut found: Vec<LabName> =
+        list_all().filter_map(|name| LabName::from_namespace(&name)).collect();
     found.sort();
     found.dedup();
     found
@@ -69,9 +66,8 @@ fn netns_path(namespace: &str) -> PathBuf {
 pub fn enter(namespace: &str) -> Result<(), LabError> {
     let path = netns_path(namespace);
     let file = File::open(&path).map_err(LabError::wrap_file_error("open", &path))?;
-    setns(file, CloneFlags::CLONE_NEWNET).map_err(LabError::wrap_syscall_error(format!(
-        "enter network namespace {namespace}"
-    )))
+    setns(file, CloneFlags::CLONE_NEWNET)
+        .map_err(LabError::wrap_syscall_error(format!("enter network namespace {namespace}")))
 }
 
 /// Runs `work` on a new thread inside the namespace and waits for its result.
@@ -95,9 +91,9 @@ pub fn interface_indices(namespace: &str, names: &[String]) -> Result<Vec<usize>
     run_in(namespace, || {
         let index = |name: &String| match nix::net::if_::if_nametoindex(name.as_str()) {
             Ok(index) => Ok(index as usize),
-            Err(error) => Err(LabError::wrap_syscall_error(format!(
-                "find the interface {name}"
-            ))(error)),
+            Err(error) => {
+                Err(LabError::wrap_syscall_error(format!("find the interface {name}"))(error))
+            }
         };
         names.iter().map(index).collect()
     })

@@ -27,10 +27,8 @@ const CORE_ROUTER_SYSCTLS: [(&str, &str); 5] = [
 
 /// Sysctls for a lab node. They disable router advertisements and duplicate address detection, so
 /// that IPv6 addresses work immediately.
-pub(super) const NODE_SYSCTLS: [(&str, &str); 2] = [
-    ("ipv6/conf/default/accept_dad", "0"),
-    ("ipv6/conf/default/accept_ra", "0"),
-];
+pub(super) const NODE_SYSCTLS: [(&str, &str); 2] =
+    [("ipv6/conf/default/accept_dad", "0"), ("ipv6/conf/default/accept_ra", "0")];
 
 /// A node's link to the core router.
 #[derive(Debug, Clone)]

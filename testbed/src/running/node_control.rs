@@ -36,11 +36,7 @@ pub fn kill(lab: &Lab, name: &str, force: bool) -> Result<(), LabError> {
     let Some(process) = node.process else {
         return Ok(());
     };
-    process.send_signal(if force {
-        Signal::SIGKILL
-    } else {
-        Signal::SIGTERM
-    })?;
+    process.send_signal(if force { Signal::SIGKILL } else { Signal::SIGTERM })?;
     Ok(process.wait_for_exit(TERMINATION_TIMEOUT)?)
 }
 
@@ -110,9 +106,7 @@ pub fn wait_ready(lab: &Lab, name: &str, timeout: Duration) -> Result<(), LabErr
             wait::until(&waiting_for, timeout, || {
                 wait::ensure_running([node], &waiting_for)?;
                 Ok(match admin.fetch_status(node) {
-                    Ok(ServerStatus {
-                        primary: Some(_), ..
-                    }) => Ok(()),
+                    Ok(ServerStatus { primary: Some(_), .. }) => Ok(()),
                     Ok(status) => Err(format!("its role is {:?}", status.role)),
                     Err(error) => Err(error.to_string()),
                 })

@@ -41,11 +41,8 @@ pub fn find_unreachable_pairs<'a>(
                     let Some((from, to)) = pairs.get(index) else {
                         return;
                     };
-                    let address: IpAddr = if ipv6 {
-                        to.addresses.ipv6.into()
-                    } else {
-                        to.addresses.ipv4.into()
-                    };
+                    let address: IpAddr =
+                        if ipv6 { to.addresses.ipv6.into() } else { to.addresses.ipv4.into() };
                     let replied = ping_once(from, address, wait_seconds);
                     if let Ok(mut results) = results.lock() {
                         results.push((index, replied));

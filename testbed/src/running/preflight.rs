@@ -16,12 +16,8 @@ const TUN_DEVICE: &str = "/dev/net/tun";
 const BIN_DIR_VARIABLE: &str = "GETVPN_BIN_DIR";
 
 /// System tools that a lab requires, each with its Debian package.
-const REQUIRED_TOOLS: [(&str, &str); 4] = [
-    ("ip", "iproute2"),
-    ("nft", "nftables"),
-    ("setsid", "util-linux"),
-    ("ping", "iputils-ping"),
-];
+const REQUIRED_TOOLS: [(&str, &str); 4] =
+    [("ip", "iproute2"), ("nft", "nftables"), ("setsid", "util-linux"), ("ping", "iputils-ping")];
 
 /// Number and name of each Linux capability that a lab requires.
 const REQUIRED_CAPABILITIES: [(u32, &str); 2] = [(12, "CAP_NET_ADMIN"), (21, "CAP_SYS_ADMIN")];

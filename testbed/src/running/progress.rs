@@ -22,11 +22,7 @@ impl Progress {
     /// Creates a reporter that writes to stderr, with a spinner if stderr is a terminal.
     pub fn with_stderr_output() -> Self {
         let terminal = std::io::stderr().is_terminal();
-        Self::new(if terminal {
-            OutputMode::Terminal
-        } else {
-            OutputMode::Lines
-        })
+        Self::new(if terminal { OutputMode::Terminal } else { OutputMode::Lines })
     }
 
     /// Creates a reporter that prints nothing.
@@ -35,11 +31,7 @@ impl Progress {
     }
 
     fn new(output: OutputMode) -> Self {
-        Self {
-            output,
-            start: Instant::now(),
-            step: None,
-        }
+        Self { output, start: Instant::now(), step: None }
     }
 
     pub fn begin_step(&mut self, step: &str) {

@@ -174,10 +174,7 @@ impl<'a> Provisioner<'a> {
         let memberships = planned.memberships.iter();
         let directory = self.lab.directory().join(&planned.name);
         Ok(Node {
-            identity: self
-                .member_identity(planned)
-                .to_identity_pattern()
-                .to_string(),
+            identity: self.member_identity(planned).to_identity_pattern().to_string(),
             groups: memberships
                 .map(|(group, _)| self.plan.groups[*group].policy.name.clone())
                 .collect(),
@@ -198,9 +195,7 @@ impl<'a> Provisioner<'a> {
             flows.extend_from_slice(&resource.spec.bypass);
             flows
         });
-        flows
-            .flat_map(|flow| flow::flow_to_bypass_rules(&flow))
-            .collect()
+        flows.flat_map(|flow| flow::flow_to_bypass_rules(&flow)).collect()
     }
 
     fn build_node(&self, name: &str, role: NodeRole, addresses: NodeAddresses) -> Node {

@@ -47,12 +47,7 @@ impl Rig {
     /// Starts a lab from a YAML file without printing progress. Replaces a lab of that name.
     pub fn up(file: &Path, name: &str, members: Option<u16>) -> Result<Self> {
         down::tear_down(&name.parse()?)?;
-        Self::up_with_progress(
-            vec![file.to_owned()],
-            name,
-            members,
-            &mut Progress::silent(),
-        )
+        Self::up_with_progress(vec![file.to_owned()], name, members, &mut Progress::silent())
     }
 
     /// Starts a lab and reports its progress.
@@ -62,15 +57,8 @@ impl Rig {
         members: Option<u16>,
         progress: &mut Progress,
     ) -> Result<Self> {
-        let options = UpOptions {
-            files,
-            name: Some(name.parse()?),
-            members,
-            keep: false,
-        };
-        Ok(Self {
-            lab: bring_up(&options, progress)?,
-        })
+        let options = UpOptions { files, name: Some(name.parse()?), members, keep: false };
+        Ok(Self { lab: bring_up(&options, progress)? })
     }
 
     /// Starts a lab from a YAML string.
@@ -130,13 +118,11 @@ impl Rig {
     /// Returns the first group's member list from the admin API.
     pub fn member_rows(&self) -> Result<Vec<MemberRow>> {
         let group = self.group();
-        Ok(
-            LabAdminClient::new(&self.lab.name)?.call_primary_key_server(
-                &self.lab,
-                &group,
-                async |client| client.members(&group).await,
-            )?,
-        )
+        Ok(LabAdminClient::new(&self.lab.name)?.call_primary_key_server(
+            &self.lab,
+            &group,
+            async |client| client.members(&group).await,
+        )?)
     }
 
     /// Starts sending sequence-numbered UDP packets from one member to another.

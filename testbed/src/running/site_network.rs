@@ -18,10 +18,8 @@ const GATEWAY_SYSCTLS: [(&str, &str); 4] = [
 
 /// Sysctls for a host behind gateways. They disable reverse path filtering, because packets can
 /// arrive through any gateway.
-const HOST_SYSCTLS: [(&str, &str); 2] = [
-    ("ipv4/conf/all/rp_filter", "0"),
-    ("ipv4/conf/default/rp_filter", "0"),
-];
+const HOST_SYSCTLS: [(&str, &str); 2] =
+    [("ipv4/conf/all/rp_filter", "0"), ("ipv4/conf/default/rp_filter", "0")];
 
 /// Creates the namespaces, links, addresses and routes of all sites. The core router and its
 /// directly attached nodes must already exist.
@@ -31,10 +29,8 @@ pub(super) fn create_site_networks(lab: &LabName, sites: &[Site]) -> Result<(), 
     if sites.is_empty() {
         return Ok(());
     }
-    let namespaces: Vec<String> = sites
-        .iter()
-        .map(|site| lab.node_netns_name(&site.name))
-        .collect();
+    let namespaces: Vec<String> =
+        sites.iter().map(|site| lab.node_netns_name(&site.name)).collect();
     namespace::create(&namespaces)?;
     for (site, namespace) in sites.iter().zip(&namespaces) {
         set_sysctls(namespace, &NODE_SYSCTLS)?;
@@ -65,20 +61,13 @@ pub(super) fn create_site_networks(lab: &LabName, sites: &[Site]) -> Result<(), 
     // Give each route a higher metric than the previous route. The kernel then prefers the first
     // route whose link is up.
     for (metric, route) in (1..).zip(site::compute_site_routes(sites)) {
-        let namespace = route.router.map_or_else(
-            || lab.core_router_netns_name(),
-            |member| lab.node_netns_name(member),
-        );
+        let namespace = route
+            .router
+            .map_or_else(|| lab.core_router_netns_name(), |member| lab.node_netns_name(member));
         let (ipv4, ipv6) = route.site.networks;
         let lines = [
-            format!(
-                "route add {ipv4} via {} metric {metric}",
-                route.next_hop.ipv4
-            ),
-            format!(
-                "route add {ipv6} via {} metric {metric}",
-                route.next_hop.ipv6
-            ),
+            format!("route add {ipv4} via {} metric {metric}", route.next_hop.ipv4),
+            format!("route add {ipv6} via {} metric {metric}", route.next_hop.ipv6),
         ];
         run_ip_batch(Some(&namespace), &lines)?;
     }
@@ -108,11 +97,7 @@ fn build_site_ip_commands(lab: &LabName, site: &Site) -> Vec<String> {
         }
     };
     let own = (site.addresses.ipv4, site.addresses.ipv6);
-    lines.extend(build_interface_ip_commands(
-        NODE_INTERFACE,
-        own,
-        prefix_lengths(site),
-    ));
+    lines.extend(build_interface_ip_commands(NODE_INTERFACE, own, prefix_lengths(site)));
     lines
 }
 

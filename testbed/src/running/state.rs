@@ -151,9 +151,7 @@ impl Lab {
                 Ok(()) => return Ok(()),
                 Err(error) if error.kind() == std::io::ErrorKind::NotFound => {}
                 Err(error) if error.kind() == std::io::ErrorKind::AlreadyExists => {
-                    return Err(LabError::AlreadyUp {
-                        name: name.to_string(),
-                    });
+                    return Err(LabError::AlreadyUp { name: name.to_string() });
                 }
                 Err(error) => return Err(LabError::wrap_file_error("create", &directory)(error)),
             }
@@ -184,9 +182,7 @@ impl Lab {
         let text = match fs::read_to_string(&path) {
             Ok(text) => text,
             Err(error) if error.kind() == std::io::ErrorKind::NotFound => {
-                return Err(LabError::NotUp {
-                    name: name.to_string(),
-                });
+                return Err(LabError::NotUp { name: name.to_string() });
             }
             Err(error) => return Err(LabError::wrap_file_error("read", &path)(error)),
         };
@@ -260,20 +256,15 @@ impl Lab {
     }
 
     pub fn key_servers(&self) -> impl Iterator<Item = &Node> {
-        self.nodes
-            .iter()
-            .filter(|node| node.role == NodeRole::KeyServer)
+        self.nodes.iter().filter(|node| node.role == NodeRole::KeyServer)
     }
 
     pub fn key_servers_of<'a>(&'a self, group: &str) -> impl Iterator<Item = &'a Node> {
-        self.key_servers()
-            .filter(move |node| node.groups.iter().any(|it| it == group))
+        self.key_servers().filter(move |node| node.groups.iter().any(|it| it == group))
     }
 
     pub fn members(&self) -> impl Iterator<Item = &Node> {
-        self.nodes
-            .iter()
-            .filter(|node| node.role == NodeRole::Member)
+        self.nodes.iter().filter(|node| node.role == NodeRole::Member)
     }
 }
 

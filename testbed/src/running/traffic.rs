@@ -107,11 +107,8 @@ impl Traffic {
         // For multicast, bind to the wildcard address so that the routing table is used. A socket
         // bound to a specific address sends directly through that address's interface, and the
         // firewall then drops the packets.
-        let from = if config.to.1.is_multicast() {
-            unspecified_like(config.to.1)
-        } else {
-            config.from.1
-        };
+        let from =
+            if config.to.1.is_multicast() { unspecified_like(config.to.1) } else { config.from.1 };
         let sending = bind_in_namespace(&config.from.0, SocketAddr::new(from, 0))?;
         if config.to.1.is_multicast() {
             SockRef::from(&sending)
@@ -132,11 +129,7 @@ impl Traffic {
                 rejected
             })
         };
-        Ok(Self {
-            progress,
-            sender,
-            receiver,
-        })
+        Ok(Self { progress, sender, receiver })
     }
 
     /// Returns the number of packets sent so far.
@@ -160,12 +153,9 @@ impl Traffic {
     /// Waits until `count` more packets have arrived.
     pub fn wait_for_packets(&self, count: u64) -> Result<()> {
         let total = self.received() + count;
-        wait_for(
-            &format!("{count} packets"),
-            WAIT_TIMEOUT,
-            READ_TIMEOUT,
-            || Ok((self.received() >= total).then_some(())),
-        )
+        wait_for(&format!("{count} packets"), WAIT_TIMEOUT, READ_TIMEOUT, || {
+            Ok((self.received() >= total).then_some(()))
+        })
     }
 
     /// Stops sending, waits for in-flight packets and returns the statistics.

@@ -71,9 +71,7 @@ pub fn bring_up(options: &UpOptions, progress: &mut Progress) -> Result<Lab, Lab
         None => derive_default_lab_name(&plan)?,
     };
     if !super::namespace::list(&name).is_empty() {
-        return Err(LabError::AlreadyUp {
-            name: name.to_string(),
-        });
+        return Err(LabError::AlreadyUp { name: name.to_string() });
     }
     Lab::reserve_name(&name)?;
     let result = provision_and_start(&name, options, &plan, &binaries, progress);
@@ -92,11 +90,7 @@ pub fn bring_up(options: &UpOptions, progress: &mut Progress) -> Result<Lab, Lab
 
 fn derive_default_lab_name(plan: &LabPlan) -> Result<LabName, LabError> {
     let group = plan.groups.first().map(|group| group.policy.name.as_str());
-    let short: String = group
-        .unwrap_or("lab")
-        .chars()
-        .take(super::name::MAX_NAME_LEN)
-        .collect();
+    let short: String = group.unwrap_or("lab").chars().take(super::name::MAX_NAME_LEN).collect();
     Ok(short.parse()?)
 }
 
@@ -128,10 +122,7 @@ fn provision_and_start(
         .nodes
         .iter()
         .filter(|node| node.behind.is_empty())
-        .map(|node| CoreRouterLink {
-            node: &node.name,
-            addresses: node.addresses,
-        })
+        .map(|node| CoreRouterLink { node: &node.name, addresses: node.addresses })
         .collect();
     network::create_lab_network(name, &attachments)?;
     interrupt::fail_if_interrupted()?;
@@ -170,10 +161,7 @@ pub(super) fn start_multicast_router(lab: &mut Lab, plugin: &Path) -> Result<(),
     let log = directory.join("multicast-router.log");
     let core = lab.name.core_router_netns_name();
     let mut router = build_netns_command(&core, plugin);
-    router
-        .args(["lab", "multicast-router", "--ready"])
-        .arg(&ready)
-        .args(interfaces);
+    router.args(["lab", "multicast-router", "--ready"]).arg(&ready).args(interfaces);
     let process = ProcessRecord::start(&router, &log)?;
     lab.multicast_router = Some(process);
     lab.save()?;
@@ -234,16 +222,9 @@ fn wait_for_key_servers(
 ) -> Result<(), LabError> {
     progress.begin_step("key servers");
     let all: Vec<&Node> = lab.key_servers().collect();
-    let labels = [
-        "the key servers to respond",
-        "the key servers were starting",
-        "",
-    ];
+    let labels = ["the key servers to respond", "the key servers were starting", ""];
     wait_for_nodes(&all, labels, KEY_SERVER_STARTUP_TIMEOUT, progress, |node| {
-        admin
-            .fetch_status(node)
-            .map(drop)
-            .map_err(|it| it.to_string())
+        admin.fetch_status(node).map(drop).map_err(|it| it.to_string())
     })
 }
 
@@ -288,25 +269,21 @@ pub(super) fn push_policy(
     let policy = &group.policy;
     progress.begin_step(&format!("policy of {}", policy.name));
     let servers = Vec::from_iter(lab.key_servers_of(&group.policy.name));
-    let accepted = wait::until(
-        "the policy to be accepted",
-        POLICY_ACCEPTANCE_TIMEOUT,
-        || {
-            wait::ensure_running(servers.iter().copied(), "the policy was being committed")?;
-            let pushed =
-                admin.try_send_request(&servers, POLICY_PUSH_ATTEMPT_TIMEOUT, async |client| {
-                    client.put_group(policy).await
-                })?;
-            match pushed {
-                Ok(status) => Ok(Ok(status)),
-                Err(error) if is_permanent_error(&error) => Err(LabError::Admin {
-                    node: group.key_servers.join(", "),
-                    message: runtime::format_error_chain(&error),
-                }),
-                Err(error) => Ok(Err(runtime::format_error_chain(&error))),
-            }
-        },
-    )?;
+    let accepted = wait::until("the policy to be accepted", POLICY_ACCEPTANCE_TIMEOUT, || {
+        wait::ensure_running(servers.iter().copied(), "the policy was being committed")?;
+        let pushed =
+            admin.try_send_request(&servers, POLICY_PUSH_ATTEMPT_TIMEOUT, async |client| {
+                client.put_group(policy).await
+            })?;
+        match pushed {
+            Ok(status) => Ok(Ok(status)),
+            Err(error) if is_permanent_error(&error) => Err(LabError::Admin {
+                node: group.key_servers.join(", "),
+                message: runtime::format_error_chain(&error),
+            }),
+            Err(error) => Ok(Err(runtime::format_error_chain(&error))),
+        }
+    })?;
     progress.finish_step(&format!("accepted, revision {}", accepted.policy_revision));
     Ok(accepted)
 }
@@ -354,11 +331,7 @@ fn is_permanent_error(error: &ClientError) -> bool {
 fn wait_for_members(lab: &Lab, progress: &mut Progress) -> Result<(), LabError> {
     progress.begin_step("members");
     let all: Vec<&Node> = lab.members().collect();
-    let labels = [
-        "the members to register",
-        "the members were registering",
-        " registered",
-    ];
+    let labels = ["the members to register", "the members were registering", " registered"];
     wait_for_nodes(&all, labels, REGISTRATION_TIMEOUT, progress, |node| {
         control::check_ready(node).map_err(|reason| format!("{}: {reason}", node.name))
     })

@@ -55,11 +55,7 @@ pub(super) fn enter() -> Result<(), LabError> {
     };
     join_namespaces(holder)
         .map_err(|error| user_namespace_unavailable_error(&error.to_string()))?;
-    JOINED_NAMESPACES.get_or_init(|| JoinedNamespaces {
-        directory,
-        lock,
-        holder,
-    });
+    JOINED_NAMESPACES.get_or_init(|| JoinedNamespaces { directory, lock, holder });
     Ok(())
 }
 
@@ -86,10 +82,7 @@ pub fn destroy_if_unused() {
 /// Creates the directory if necessary, and takes a shared lock on it.
 fn lock_directory(directory: &Path) -> io::Result<File> {
     loop {
-        DirBuilder::new()
-            .recursive(true)
-            .mode(0o700)
-            .create(directory)?;
+        DirBuilder::new().recursive(true).mode(0o700).create(directory)?;
         let file = File::open(directory)?;
         file.lock_shared()?;
         let found = match fs::symlink_metadata(directory) {
@@ -138,9 +131,7 @@ fn find_or_start_namespace_holder(directory: &Path) -> Result<ProcessRecord, Lab
         } else if holder.is_alive() {
             Ok(Err("`unshare` is starting".to_owned()))
         } else {
-            Err(user_namespace_unavailable_error(
-                processes::tail_file(&log, 1).trim(),
-            ))
+            Err(user_namespace_unavailable_error(processes::tail_file(&log, 1).trim()))
         }
     })
 }

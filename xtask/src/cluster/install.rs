@@ -22,21 +22,12 @@ pub(super) fn build(profile: &str) -> Result<()> {
 /// Loads the built images into the nodes and installs or upgrades the chart.
 pub(super) fn install(paths: &ClusterPaths) -> Result<()> {
     images::load_all(paths)?;
-    let operator = [
-        "-n",
-        SYSTEM_NAMESPACE,
-        "get",
-        "deployment",
-        "getvpn-operator",
-    ];
+    let operator = ["-n", SYSTEM_NAMESPACE, "get", "deployment", "getvpn-operator"];
     let installed = processes::run(kubectl::kubectl(paths)?.args(operator)).is_ok();
     install_chart(
         paths,
         &root().join("charts/getvpn"),
-        Some(&format!(
-            "{},defaultKeying=Pairs",
-            e2e_cluster::CHART_VALUES
-        )),
+        Some(&format!("{},defaultKeying=Pairs", e2e_cluster::CHART_VALUES)),
     )?;
     if installed {
         // Locally built images keep the same tag, so restart the workloads to pick up the new
@@ -83,11 +74,8 @@ pub(crate) fn install_chart(
 /// Applies the quickstart and shows what its traffic looks like on the nodes' bridges.
 pub(super) fn quickstart(profile: &str) -> Result<()> {
     // `getvpn-quickstart` was built with the same profile as the binaries in the images.
-    let bin_dir = if profile == "dev" {
-        workspace::dev_bin_dir()
-    } else {
-        workspace::production_bin_dir()
-    };
+    let bin_dir =
+        if profile == "dev" { workspace::dev_bin_dir() } else { workspace::production_bin_dir() };
     run_command(&mut Command::new(bin_dir.join("getvpn-quickstart")))
 }
 

@@ -55,11 +55,7 @@ pub(crate) fn ignore_reasons() -> Result<BTreeMap<String, String>> {
             if let Some(rest) = line.strip_prefix("#[ignore = \"") {
                 reason = rest.strip_suffix("\"]");
             } else if let Some(name) = parse_fn_name(line) {
-                reasons.extend(
-                    reason
-                        .take()
-                        .map(|reason| (name.to_owned(), reason.to_owned())),
-                );
+                reasons.extend(reason.take().map(|reason| (name.to_owned(), reason.to_owned())));
             }
         }
     }
@@ -94,10 +90,7 @@ fn parse_markers(file: &str, text: &str) -> Result<Vec<MarkedTest>> {
         let location = || format!("{file}:{}", index.saturating_add(1));
         if let Some(found) = MARKERS.iter().find_map(|marker| line.strip_prefix(marker)) {
             let found = parse_row_numbers(found).with_context(|| {
-                format!(
-                    "{}: `{found}` is not a valid list of row numbers",
-                    location()
-                )
+                format!("{}: `{found}` is not a valid list of row numbers", location())
             })?;
             rows.extend(found);
         } else if line.starts_with("#[") {
@@ -105,10 +98,7 @@ fn parse_markers(file: &str, text: &str) -> Result<Vec<MarkedTest>> {
         } else if let Some(name) = parse_fn_name(line) {
             if !rows.is_empty() {
                 if !is_test {
-                    bail!(
-                        "{}: conformance marker on `{name}`, which is not a test",
-                        location()
-                    );
+                    bail!("{}: conformance marker on `{name}`, which is not a test", location());
                 }
                 rows.sort_unstable();
                 rows.dedup();
@@ -121,10 +111,7 @@ fn parse_markers(file: &str, text: &str) -> Result<Vec<MarkedTest>> {
             is_test = false;
         } else if !line.is_empty() && !line.starts_with("//") {
             if !rows.is_empty() {
-                bail!(
-                    "{}: conformance marker is not followed by a test",
-                    location()
-                );
+                bail!("{}: conformance marker is not followed by a test", location());
             }
             is_test = false;
         }
@@ -139,11 +126,7 @@ fn parse_fn_name(line: &str) -> Option<&str> {
 
 /// Parses a list of row numbers such as `12, 14-16` or `12 and 14 to 16`.
 pub(super) fn parse_row_numbers(text: &str) -> Option<Vec<u16>> {
-    let text = text
-        .trim()
-        .trim_end_matches('.')
-        .replace(" and ", ", ")
-        .replace(" to ", "-");
+    let text = text.trim().trim_end_matches('.').replace(" and ", ", ").replace(" to ", "-");
     let mut numbers = Vec::new();
     for part in text.split(',').map(str::trim) {
         let (first, last) = part.split_once('-').unwrap_or((part, part));
@@ -165,10 +148,8 @@ mod tests {
     fn marker_applies_to_next_test() {
         let source = "// GET VPN rows 1, 3-4\n#[test]\nfn a_name() {\n}\n#[tokio::test(flavor = \"x\")]\n// GET VPN row 9\nasync fn other() {}\n";
         let tests = parse_markers("x.rs", source).expect("well formed");
-        let found: Vec<_> = tests
-            .iter()
-            .map(|test| (test.name.as_str(), test.rows.clone()))
-            .collect();
+        let found: Vec<_> =
+            tests.iter().map(|test| (test.name.as_str(), test.rows.clone())).collect();
         assert_eq!(found, [("a_name", vec![1, 3, 4]), ("other", vec![9])]);
     }
 

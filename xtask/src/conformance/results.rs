@@ -49,10 +49,7 @@ pub(crate) struct TestResults(BTreeMap<String, Outcome>);
 impl TestResults {
     /// Records an outcome. If several tests share a function name, the worst outcome is kept.
     pub(crate) fn record(&mut self, test: &str, outcome: Outcome) {
-        let known = self
-            .0
-            .entry(function_name(test).to_owned())
-            .or_insert(outcome);
+        let known = self.0.entry(function_name(test).to_owned()).or_insert(outcome);
         *known = outcome.max(*known);
     }
 
@@ -61,9 +58,7 @@ impl TestResults {
     pub(crate) fn save(&self) -> Result<()> {
         let mut all = read().unwrap_or_default().0;
         all.extend(self.0.clone());
-        let lines = all
-            .iter()
-            .map(|(name, outcome)| format!("{name}\t{}\n", outcome.name()));
+        let lines = all.iter().map(|(name, outcome)| format!("{name}\t{}\n", outcome.name()));
         files::write(&results_path(), String::from_iter(lines))
     }
 
@@ -116,11 +111,7 @@ mod tests {
         });
         assert_eq!(
             results.list_not_passed(&tests),
-            [
-                "x.rs :: same: failed",
-                "x.rs :: skipped: skipped",
-                "x.rs :: other: did not run"
-            ]
+            ["x.rs :: same: failed", "x.rs :: skipped: skipped", "x.rs :: other: did not run"]
         );
     }
 }

@@ -30,13 +30,7 @@ pub(super) fn read() -> Result<Vec<Row>> {
         if number != expected {
             bail!("{ROWS_PATH}: expected row {expected}, found row {number}");
         }
-        rows.push(Row {
-            referenced_rows: parse_references(&check),
-            number,
-            section,
-            item,
-            check,
-        });
+        rows.push(Row { referenced_rows: parse_references(&check), number, section, item, check });
     }
     Ok(rows)
 }
@@ -49,16 +43,11 @@ pub(super) fn read_exceptions() -> Result<BTreeMap<u16, String>> {
         }
         other => bail!("{EXCEPTIONS_PATH}: a number and a reason expected, found {other:?}"),
     };
-    read_tsv(EXCEPTIONS_PATH)?
-        .into_iter()
-        .map(exception)
-        .collect()
+    read_tsv(EXCEPTIONS_PATH)?.into_iter().map(exception).collect()
 }
 
 fn parse_row_number(path: &str, number: &str) -> Result<u16> {
-    number
-        .parse()
-        .with_context(|| format!("{path}: invalid row number {number}"))
+    number.parse().with_context(|| format!("{path}: invalid row number {number}"))
 }
 
 fn read_tsv(path: &str) -> Result<Vec<Vec<String>>> {
@@ -88,13 +77,12 @@ pub(super) fn format_ranges(numbers: &[u16]) -> String {
             _ => spans.push((number, number)),
         }
     }
-    let words = spans.iter().map(|(first, last)| {
-        if first == last {
-            first.to_string()
-        } else {
-            format!("{first}-{last}")
-        }
-    });
+    let words =
+        spans.iter().map(
+            |(first, last)| {
+                if first == last { first.to_string() } else { format!("{first}-{last}") }
+            },
+        );
     words.collect::<Vec<_>>().join(", ")
 }
 

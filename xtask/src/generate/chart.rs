@@ -25,25 +25,16 @@ pub(crate) fn write(root: &Path) -> Result<()> {
 
 /// Writes the CRDs as templates into both charts.
 fn write_crds(root: &Path) -> Result<()> {
-    for (chart, condition) in [
-        ("getvpn", Some(".Values.crds.enabled")),
-        ("getvpn-crds", None),
-    ] {
+    for (chart, condition) in [("getvpn", Some(".Values.crds.enabled")), ("getvpn-crds", None)] {
         let directory = root.join("charts").join(chart).join("templates/crds");
         fs::create_dir_all(&directory)?;
         for entry in fs::read_dir(root.join("crds/generated"))? {
             let name = entry?.file_name();
             let origin = format!("crds/generated/{}", name.display());
             let manifest = read_text(&root.join(&origin))?;
-            let options = TemplateOptions {
-                origin: &origin,
-                condition,
-                metadata: "getvpn.crdMetadata",
-            };
-            fs::write(
-                directory.join(&name),
-                manifest_to_template(&manifest, &options)?,
-            )?;
+            let options =
+                TemplateOptions { origin: &origin, condition, metadata: "getvpn.crdMetadata" };
+            fs::write(directory.join(&name), manifest_to_template(&manifest, &options)?)?;
         }
     }
     Ok(())
@@ -59,10 +50,7 @@ fn write_admission_policies(root: &Path) -> Result<()> {
     };
     let text = manifest_to_template(&read_text(&root.join(origin))?, &options)?;
     if !text.contains(NAMESPACE_SELECTOR) {
-        bail!(
-            "{origin}: no policy has the namespace selector `{}`",
-            NAMESPACE_SELECTOR.trim()
-        );
+        bail!("{origin}: no policy has the namespace selector `{}`", NAMESPACE_SELECTOR.trim());
     }
     // Use the webhook's namespace selector. Otherwise the policies would reject pods in namespaces
     // where no sidecar can be injected.
@@ -74,10 +62,7 @@ fn write_admission_policies(root: &Path) -> Result<()> {
         "OPERATOR_ACCOUNT",
         "system:serviceaccount:{{ .Release.Namespace }}:{{ include \"getvpn.serviceAccountName\" . }}",
     );
-    fs::write(
-        root.join("charts/getvpn/templates/injection/policies.yaml"),
-        text,
-    )?;
+    fs::write(root.join("charts/getvpn/templates/injection/policies.yaml"), text)?;
     Ok(())
 }
 
@@ -89,10 +74,7 @@ fn write_values_docs(root: &Path) -> Result<()> {
     let text = read_text(&path)?;
     let (Some(begin), Some(end)) = (text.find(VALUES_BEGIN_MARKER), text.find(VALUES_END_MARKER))
     else {
-        bail!(
-            "{}: the begin or end marker of the values table is missing",
-            path.display()
-        );
+        bail!("{}: the begin or end marker of the values table is missing", path.display());
     };
     let (head, tail) = (&text[..begin + VALUES_BEGIN_MARKER.len()], &text[end..]);
     fs::write(&path, format!("{head}\n{table}\n{tail}"))?;

@@ -28,10 +28,7 @@ pub(crate) const BASE_DIR: &str = "charts/kustomize/base";
 const FINGERPRINT_FILE: &str = "made-from";
 
 pub(crate) fn write(root: &Path) -> Result<()> {
-    let fingerprint = format!(
-        "{:016x}\n",
-        Snapshot::take(root, CHART_INPUTS)?.fingerprint()
-    );
+    let fingerprint = format!("{:016x}\n", Snapshot::take(root, CHART_INPUTS)?.fingerprint());
     let base = root.join(BASE_DIR);
     let Some(helm) = find_helm() else {
         if read_text(&base.join(FINGERPRINT_FILE)).ok().as_ref() == Some(&fingerprint) {
@@ -58,15 +55,10 @@ pub(crate) fn write(root: &Path) -> Result<()> {
 /// Finds a working Helm binary on the `PATH` or in the test cluster's cache.
 pub(crate) fn find_helm() -> Option<PathBuf> {
     let works = |program: &PathBuf| {
-        Command::new(program)
-            .arg("version")
-            .output()
-            .is_ok_and(|output| output.status.success())
+        Command::new(program).arg("version").output().is_ok_and(|output| output.status.success())
     };
     let cached = ClusterPaths::from_environment().and_then(|paths| kubectl::helm_path(&paths));
-    std::iter::once(PathBuf::from("helm"))
-        .chain(cached.ok())
-        .find(works)
+    std::iter::once(PathBuf::from("helm")).chain(cached.ok()).find(works)
 }
 
 /// Renders the chart with a `--set` for each of `values`. Returns the CRDs and the remaining
@@ -99,10 +91,7 @@ fn split_crds(rendered: &str) -> (String, String) {
         if text.trim().is_empty() {
             continue;
         }
-        let target = if lines
-            .iter()
-            .any(|it| it == "kind: CustomResourceDefinition")
-        {
+        let target = if lines.iter().any(|it| it == "kind: CustomResourceDefinition") {
             &mut crd_yaml
         } else {
             &mut objects

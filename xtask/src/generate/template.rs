@@ -39,9 +39,7 @@ pub(crate) fn manifest_to_template(
         if line == "metadata:" {
             in_metadata = true;
         } else if in_metadata && line.starts_with("  name: ") {
-            text.push_str(&format!(
-                "  {{{{- include \"{metadata}\" . | nindent 2 }}}}\n"
-            ));
+            text.push_str(&format!("  {{{{- include \"{metadata}\" . | nindent 2 }}}}\n"));
             in_metadata = false;
             documents += 1;
         } else if in_metadata {
@@ -61,11 +59,8 @@ pub(crate) fn manifest_to_template(
 mod tests {
     use super::*;
 
-    const OPTIONS: TemplateOptions<'_> = TemplateOptions {
-        origin: "somewhere",
-        condition: Some(".Values.on"),
-        metadata: "labels",
-    };
+    const OPTIONS: TemplateOptions<'_> =
+        TemplateOptions { origin: "somewhere", condition: Some(".Values.on"), metadata: "labels" };
 
     #[test]
     fn adds_metadata_and_condition() {

@@ -83,11 +83,7 @@ pub(crate) fn render_table(entries: &[ValueEntry]) -> String {
     let mut text = String::from("| Value | Default | Meaning |\n|---|---|---|\n");
     for entry in entries {
         let default = entry.default.trim_end_matches("; ").trim();
-        let default = if default.is_empty() {
-            String::new()
-        } else {
-            format!("`{default}`")
-        };
+        let default = if default.is_empty() { String::new() } else { format!("`{default}`") };
         text.push_str(&format!(
             "| `{}` | {default} | {} |\n",
             entry.path,
@@ -126,13 +122,7 @@ last: \"\"
         let entries = parse(text).expect("valid");
         let shown: Vec<(&str, &str, &str)> = entries
             .iter()
-            .map(|entry| {
-                (
-                    entry.path.as_str(),
-                    entry.default.as_str(),
-                    entry.description.as_str(),
-                )
-            })
+            .map(|entry| (entry.path.as_str(), entry.default.as_str(), entry.description.as_str()))
             .collect();
         assert_eq!(
             shown,

@@ -14,9 +14,7 @@ pub(crate) fn write(root: &Path) -> Result<()> {
     let toolchain = files::read_text(&crate::root().join("rust-toolchain.toml"))?;
     let mut lines = toolchain.lines();
     let version = lines.find_map(|line| line.strip_prefix("channel = "));
-    let version = version
-        .context("rust-toolchain.toml has no channel")?
-        .trim_matches('"');
+    let version = version.context("rust-toolchain.toml has no channel")?.trim_matches('"');
     let mut text = format!(
         "# Generated from xtask/src/images/recipe.rs by `cargo xtask generate`. Do not edit.
 #
@@ -38,18 +36,12 @@ COPY --from=build /images/kubectl-getvpn /
     );
     for recipe in RECIPES.iter().filter(|recipe| recipe.is_product_image()) {
         let name = recipe.name;
-        let _ = write!(
-            text,
-            "\nFROM scratch AS {name}\nCOPY --from=build /images/{name} /\n"
-        );
+        let _ = write!(text, "\nFROM scratch AS {name}\nCOPY --from=build /images/{name} /\n");
         for (label, value) in recipe.labels() {
             let _ = writeln!(text, "LABEL {label}={value:?}");
         }
         let (user, entry_point) = (recipe.user, recipe.entry_point());
-        let _ = writeln!(
-            text,
-            "ENV {ENVIRONMENT}\nUSER {user}\nENTRYPOINT {entry_point:?}"
-        );
+        let _ = writeln!(text, "ENV {ENVIRONMENT}\nUSER {user}\nENTRYPOINT {entry_point:?}");
     }
     files::write(&root.join(PATH), text)
 }

@@ -154,16 +154,10 @@ mod tests {
     fn finds_cycles_through_submodules_and_ignores_comments_and_tests() {
         let cycles = cycles_in(&[
             ("lib.rs", "pub mod a;\npub mod b;\npub mod c;\n"),
-            (
-                "a.rs",
-                "use crate::{\n    c::{self, b},\n    b::Thing,\n};\n",
-            ),
+            ("a.rs", "use crate::{\n    c::{self, b},\n    b::Thing,\n};\n"),
             ("b.rs", "mod deep;\n"),
             ("b/deep.rs", "fn f() { crate::a::g() }\n"),
-            (
-                "c.rs",
-                "// use crate::a;\n#[cfg(test)]\nmod tests {\n    use crate::a;\n}\n",
-            ),
+            ("c.rs", "// use crate::a;\n#[cfg(test)]\nmod tests {\n    use crate::a;\n}\n"),
         ]);
         assert_eq!(cycles, ["a, b depend on each other"]);
     }

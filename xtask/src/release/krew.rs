@@ -32,10 +32,7 @@ spec:
     for (os, architecture) in platforms {
         let name = archive_name(PLUGIN_BINARY, (os, architecture));
         let sum = sha256_sums(directory, std::slice::from_ref(&name))?;
-        let sum = sum
-            .split(' ')
-            .next()
-            .context("sha256sum printed no checksum")?;
+        let sum = sum.split(' ').next().context("sha256sum printed no checksum")?;
         let uri = match published_at {
             Some(base_url) => format!("{}/{name}", base_url.trim_end_matches('/')),
             None => name,
@@ -66,20 +63,13 @@ mod tests {
         std::fs::write(directory.path().join(&name), "abc").expect("written");
         let manifest = |base_url| manifest(&[("windows", "arm64")], directory.path(), base_url);
         let text = manifest(Some("https://example.com/v1/")).expect("a manifest");
-        assert!(
-            text.contains(&format!("uri: https://example.com/v1/{name}\n")),
-            "{text}"
-        );
+        assert!(text.contains(&format!("uri: https://example.com/v1/{name}\n")), "{text}");
         // This is the SHA-256 test vector for `abc` from FIPS 180-2.
         assert!(text.contains(
             "sha256: ba7816bf8f01cfea414140de5dae2223b00361a396177a9cb410ff61f20015ad\n"
         ));
         assert!(text.contains("os: windows\n          arch: arm64\n"));
         assert!(text.contains("bin: kubectl-getvpn.exe\n"));
-        assert!(
-            manifest(None)
-                .expect("a manifest")
-                .contains(&format!("uri: {name}\n"))
-        );
+        assert!(manifest(None).expect("a manifest").contains(&format!("uri: {name}\n")));
     }
 }

@@ -20,36 +20,22 @@ pub(super) fn require_helm() -> Result<PathBuf> {
 pub(super) fn write(helm: &Path, directory: &Path, registry: Option<&str>) -> Result<()> {
     let copy = tempfile::tempdir()?;
     let charts = copy.path().join("charts");
-    run(Command::new("cp")
-        .arg("-RL")
-        .args([&root().join("charts"), &charts]))?;
+    run(Command::new("cp").arg("-RL").args([&root().join("charts"), &charts]))?;
     if let Some(registry) = registry {
         // Unlike a value, an annotation is not carried into the next version by `--reuse-values`.
         let file = charts.join("getvpn/Chart.yaml");
         let annotation = format!("\nannotations:\n  getvpn.dev/image-registry: {registry}\n");
-        files::write(
-            &file,
-            files::read_text(&file)?.replace("\nannotations:\n", &annotation),
-        )?;
+        files::write(&file, files::read_text(&file)?.replace("\nannotations:\n", &annotation))?;
     }
     for chart in ["getvpn", "getvpn-crds"] {
         run(Command::new(helm)
-            .args([
-                "package",
-                "--version",
-                version(),
-                "--app-version",
-                version(),
-            ])
+            .args(["package", "--version", version(), "--app-version", version()])
             .arg(charts.join(chart))
             .arg("--destination")
             .arg(directory))?;
     }
     let chart = directory.join(format!("getvpn-{}.tgz", version()));
-    files::write(
-        &directory.join("install.yaml"),
-        render_install_yaml(helm, &chart)?,
-    )
+    files::write(&directory.join("install.yaml"), render_install_yaml(helm, &chart)?)
 }
 
 /// Renders the Kustomize base as one file, for clusters with the images preloaded on the nodes.

@@ -70,9 +70,7 @@ impl PackageRecipe {
         let mut depends: Vec<String> = self.depends.iter().map(|&name| name.to_owned()).collect();
         let libraries = build.sysroot.shared_libraries(&program)?;
         if !libraries.is_empty() {
-            let packages = build
-                .sysroot
-                .owning_packages(libraries.keys().map(String::as_str))?;
+            let packages = build.sysroot.owning_packages(libraries.keys().map(String::as_str))?;
             depends.extend(packages.into_iter().map(|package| package.name));
         }
         let program = read(&program)?;
@@ -88,11 +86,7 @@ impl PackageRecipe {
         };
         add("DEBIAN/control", 0o644, control.into_bytes());
         if !self.units.is_empty() {
-            add(
-                "DEBIAN/postinst",
-                0o755,
-                read(&package_dir.join("postinst"))?,
-            );
+            add("DEBIAN/postinst", 0o755, read(&package_dir.join("postinst"))?);
             add("DEBIAN/prerm", 0o755, read(&package_dir.join("prerm"))?);
             for unit in self.units {
                 let text = read(&package_dir.join(unit))?;
@@ -146,9 +140,7 @@ mod tests {
         };
         recipe.write(&build, temp_dir.path()).expect("a package");
         let unpacked = temp_dir.path().join("unpacked");
-        let file = std::fs::read_dir(temp_dir.path())
-            .expect("a directory")
-            .flatten();
+        let file = std::fs::read_dir(temp_dir.path()).expect("a directory").flatten();
         let file = file.map(|entry| entry.path());
         let file = { file }.find(|file| file.extension().is_some_and(|it| it == "deb"));
         run(Command::new("dpkg-deb")
@@ -177,10 +169,7 @@ mod tests {
             assert_eq!(program.permissions().mode() & 0o777, 0o755);
             // The unit starts only if a configuration file exists, and the package ships none.
             let configuration = line("ConditionPathExists=");
-            assert!(
-                unit.contains(&format!("--config {configuration}")),
-                "{unit}"
-            );
+            assert!(unit.contains(&format!("--config {configuration}")), "{unit}");
             let etc = files.join("etc/getvpn");
             assert_eq!(std::fs::read_dir(&etc).expect("a directory").count(), 0);
             let mode = std::fs::metadata(&etc).expect("a directory").permissions();
@@ -190,18 +179,12 @@ mod tests {
                 control.contains(concat!("\nVersion: ", env!("CARGO_PKG_VERSION"))),
                 "{control}"
             );
-            assert!(
-                control.contains("libc6"),
-                "the package should depend on libc6: {control}"
-            );
+            assert!(control.contains("libc6"), "the package should depend on libc6: {control}");
             for script in ["postinst", "prerm"] {
                 let script = files.join("DEBIAN").join(script);
                 run(Command::new("sh").arg("-n").arg(&script)).expect("a shell reads it");
             }
-            assert_eq!(
-                text(&format!("usr/share/doc/{}/copyright", recipe.name)),
-                "notices\n"
-            );
+            assert_eq!(text(&format!("usr/share/doc/{}/copyright", recipe.name)), "notices\n");
         }
     }
 }

@@ -21,17 +21,13 @@ impl Runner<'_> {
         for (suite, name) in [("bullseye", "Debian 11"), ("trixie", "Debian 13")] {
             let directory = debian::unpack_nft(suite, &cache.join(format!("nft-{suite}")))?;
             let inherited = std::env::var_os("PATH").unwrap_or_default();
-            let path = [directory.clone()]
-                .into_iter()
-                .chain(std::env::split_paths(&inherited));
+            let path = [directory.clone()].into_iter().chain(std::env::split_paths(&inherited));
             let stage = Stage::new(HOST_RULES).env("PATH", std::env::join_paths(path)?);
-            self.nextest
-                .run(&format!("hosts with the nft of {name}"), &stage)?;
+            self.nextest.run(&format!("hosts with the nft of {name}"), &stage)?;
             if suite == "trixie" {
                 let stage = Stage::new(super::plan::BESIDE_NEWER_NFT).ignored(Ignored::Only);
                 let stage = stage.env("GETVPN_NEWER_NFT", directory.join("nft"));
-                self.nextest
-                    .run(&format!("pods beside the nft of {name}"), &stage)?;
+                self.nextest.run(&format!("pods beside the nft of {name}"), &stage)?;
             }
         }
         Ok(())
@@ -48,10 +44,7 @@ impl Runner<'_> {
                     && (self.run).check_command(&format!("install on {name}"), &install)?,
             )
         };
-        let (west, east) = (
-            TempCluster::new("getvpn-west")?,
-            TempCluster::new("getvpn-east")?,
-        );
+        let (west, east) = (TempCluster::new("getvpn-west")?, TempCluster::new("getvpn-east")?);
         let stages =
             [(name, "links"), ("every command, four ways", "commands")].map(|(name, module)| {
                 let stage = Stage::new(&format!("binary_id(e2e::cluster) & test(/^{module}::/)"))
@@ -62,12 +55,10 @@ impl Runner<'_> {
         let test = || {
             let apart = ["--first-node=2", "--pod-network=10.245.0.0/16"];
             let are_up = start(&west, &[], &[])? && start(&east, &apart, &["--packed"])?;
-            stages
-                .into_iter()
-                .try_for_each(|(name, stage)| match are_up {
-                    true => self.nextest.run(name, &west.configure_stage(stage)),
-                    false => self.nextest.skip(&stage, "the clusters did not start"),
-                })
+            stages.into_iter().try_for_each(|(name, stage)| match are_up {
+                true => self.nextest.run(name, &west.configure_stage(stage)),
+                false => self.nextest.skip(&stage, "the clusters did not start"),
+            })
         };
         west.remove_after(self.run, || east.remove_after(self.run, test))
     }
@@ -75,11 +66,7 @@ impl Runner<'_> {
     /// Builds a release for a registry on the loopback address, and tests it on a cluster.
     pub(super) fn run_published(&self) -> Result<()> {
         let address = TcpListener::bind("127.0.0.1:0")?.local_addr()?.to_string();
-        let pack = || {
-            release::run(&release::Arguments::for_tests(&format!(
-                "{address}/project"
-            ))?)
-        };
+        let pack = || release::run(&release::Arguments::for_tests(&format!("{address}/project"))?);
         if !self.run.check_fn("pack a release", pack) {
             return Ok(());
         }
@@ -88,20 +75,14 @@ impl Runner<'_> {
             let is_up = self
                 .run
                 .check_command("create an empty cluster", &cluster.xtask(&["up"]))?
-                && self.run.check_fn("load the test image", || {
-                    images::load_tools(cluster.paths())
-                });
+                && self.run.check_fn("load the test image", || images::load_tools(cluster.paths()));
             if !is_up {
                 return Ok(());
             }
             let stage = Stage::new("binary_id(e2e::cluster) & test(/^published::/)")
-                .env(
-                    "GETVPN_RELEASE_FILES",
-                    std::path::absolute(release::output_dir())?,
-                )
+                .env("GETVPN_RELEASE_FILES", std::path::absolute(release::output_dir())?)
                 .env("GETVPN_REGISTRY", &address);
-            self.nextest
-                .run("install from a registry", &cluster.configure_stage(stage))
+            self.nextest.run("install from a registry", &cluster.configure_stage(stage))
         })
     }
 }

@@ -25,12 +25,7 @@ async fn skips_unresponsive_key_server_before_sending_request() {
     let client = Client::new(vec![silent, closed.clone()], tls_config())
         .with_connect_timeout(Duration::from_secs(1));
     let error = client
-        .evict(
-            "group",
-            &EvictRequest {
-                member: "FQDN:m".to_owned(),
-            },
-        )
+        .evict("group", &EvictRequest { member: "FQDN:m".to_owned() })
         .await
         .expect_err("no key server is reachable");
     // An error for the second address shows that the client moved on after the first address timed

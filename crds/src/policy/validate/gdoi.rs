@@ -25,12 +25,7 @@ pub(super) fn validate(group: &GroupPolicy, errors: &mut PolicyErrors) {
         return;
     }
     let mut reject = |field: String, value: String, rule: &str, remedy: &str| {
-        errors.add_error(
-            field,
-            value,
-            format!("with registration.gdoi {rule}"),
-            remedy,
-        );
+        errors.add_error(field, value, format!("with registration.gdoi {rule}"), remedy);
     };
     if group.prestaged_keys > 0 {
         reject(
@@ -102,10 +97,7 @@ fn find_unsupported_rule_feature(
             rule.action == Action::Deny && rule.destination == IpNet::from(*address)
         }
     };
-    let rules = association
-        .rules
-        .iter()
-        .filter(|rule| !exempts_rekeys(rule));
+    let rules = association.rules.iter().filter(|rule| !exempts_rekeys(rule));
     let rules: Vec<&Rule> = rules.collect();
     let ports = |ports: &[(u16, u16)]| {
         ports.len() > 1 || ports.iter().any(|(lowest, highest)| lowest != highest)

@@ -128,11 +128,7 @@ fn validate_security_association(
             format!("a security association must have 1 to {MAX_RULES} rules"),
             "add a rule, or split the security association",
         );
-    } else if association
-        .rules
-        .iter()
-        .all(|rule| rule.action == Action::Deny)
-    {
+    } else if association.rules.iter().all(|rule| rule.action == Action::Deny) {
         errors.add_error(
             format!("{field}.rules"),
             "only Deny",
@@ -170,20 +166,14 @@ fn validate_rule(field: &str, rule: &Rule, errors: &mut PolicyErrors) {
         errors.add_error(
             format!("{field}.destination"),
             rule.destination,
-            format!(
-                "source ({}) and destination must be of the same IP family",
-                rule.source
-            ),
+            format!("source ({}) and destination must be of the same IP family", rule.source),
             "split the rule by family",
         );
     }
-    let has_ports = rule
-        .protocol
-        .is_some_and(|protocol| PROTOCOLS_WITH_PORTS.contains(&protocol));
-    for (end, ports) in [
-        ("sourcePorts", &rule.source_ports),
-        ("destinationPorts", &rule.destination_ports),
-    ] {
+    let has_ports = rule.protocol.is_some_and(|protocol| PROTOCOLS_WITH_PORTS.contains(&protocol));
+    for (end, ports) in
+        [("sourcePorts", &rule.source_ports), ("destinationPorts", &rule.destination_ports)]
+    {
         if ports.is_empty() {
             continue;
         }

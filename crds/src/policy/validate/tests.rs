@@ -99,12 +99,8 @@ fn families_ports_names_and_multicast_addresses_are_checked() {
     assert!(duplicate.contains("names must be unique"), "{duplicate}");
     for address in ["10.0.0.1", "224.0.0.5", "fd00::1"] {
         let address = address.parse().expect("an address");
-        let transport = RekeyTransport::Multicast {
-            address,
-            port: 848,
-            hop_limit: 8,
-            interface: None,
-        };
+        let transport =
+            RekeyTransport::Multicast { address, port: 848, hop_limit: 8, interface: None };
         assert!(
             validation_error(|policy| policy.rekey.transport = transport)
                 .contains("routable multicast address")
@@ -113,20 +109,14 @@ fn families_ports_names_and_multicast_addresses_are_checked() {
     let deny_only = validation_error(|policy| {
         policy.security_associations[0].rules[0].action = crate::policy::Action::Deny
     });
-    assert!(
-        deny_only.contains("at least one rule must be Permit"),
-        "{deny_only}"
-    );
+    assert!(deny_only.contains("at least one rule must be Permit"), "{deny_only}");
 }
 
 #[test]
 fn rejects_unknown_fields() {
     let text = r#"{"name": "a", "groupId": 1, "securityAssociations": [], "lifetime": 3}"#;
     let error = serde_json::from_str::<GroupPolicy>(text).expect_err("an unknown field");
-    assert!(
-        error.to_string().contains("unknown field `lifetime`"),
-        "{error}"
-    );
+    assert!(error.to_string().contains("unknown field `lifetime`"), "{error}");
 }
 
 #[test]
@@ -141,14 +131,8 @@ fn policy_round_trips_through_json() {
     policy.security_associations[0].anti_replay =
         crate::policy::AntiReplay::TimeBased { window_ms: 5_000 };
     let text = serde_json::to_string(&policy).expect("JSON");
-    assert!(
-        text.contains(r#""antiReplay":{"TimeBased":{"windowMs":5000}}"#),
-        "{text}"
-    );
-    assert_eq!(
-        serde_json::from_str::<GroupPolicy>(&text).expect("a policy"),
-        policy
-    );
+    assert!(text.contains(r#""antiReplay":{"TimeBased":{"windowMs":5000}}"#), "{text}");
+    assert_eq!(serde_json::from_str::<GroupPolicy>(&text).expect("a policy"), policy);
 }
 
 #[test]

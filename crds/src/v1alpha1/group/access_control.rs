@@ -285,16 +285,9 @@ pub enum GdoiAcknowledgements {
 }
 
 fn default_proposals() -> Vec<Proposal> {
-    [
-        KeyExchange::X25519MlKem768,
-        KeyExchange::X25519,
-        KeyExchange::Ecp384,
-    ]
-    .map(|dh_group| Proposal {
-        dh_group,
-        ..Proposal::default()
-    })
-    .to_vec()
+    [KeyExchange::X25519MlKem768, KeyExchange::X25519, KeyExchange::Ecp384]
+        .map(|dh_group| Proposal { dh_group, ..Proposal::default() })
+        .to_vec()
 }
 
 /// One combination of algorithms for the registration exchange.

@@ -19,9 +19,7 @@ fn find_cgroup(pid: u32) -> Result<PathBuf> {
     let found = memberships.lines().find_map(|line| {
         let (controllers, path) = line.split_once(':')?.1.split_once(":/")?;
         let mut controllers = controllers.split(',');
-        controllers
-            .any(|name| name == controller)
-            .then(|| root.join(path))
+        controllers.any(|name| name == controller).then(|| root.join(path))
     });
     found.with_context(|| format!("process {pid} has no CPU cgroup"))
 }

@@ -88,11 +88,7 @@ impl Daemons {
             check_interrupted(shutdown)?;
             let exited = self.running.iter_mut().any(Daemon::has_exited);
             if exited || Instant::now() > deadline {
-                let reason = if exited {
-                    "a daemon exited"
-                } else {
-                    "timed out"
-                };
+                let reason = if exited { "a daemon exited" } else { "timed out" };
                 bail!("{description}: {reason}: {error:#}\n{}", self.log_tails());
             }
             std::thread::sleep(POLL_INTERVAL);

@@ -69,10 +69,7 @@ pub(super) fn send(
         send_paced(&socket, destinations, size, duration, rate).inspect(|_| drain(&received))
     })?;
     let seconds = elapsed.as_secs_f64();
-    Ok(Trial {
-        sent: sent as f64 / seconds,
-        received: received.into_inner() as f64 / seconds,
-    })
+    Ok(Trial { sent: sent as f64 / seconds, received: received.into_inner() as f64 / seconds })
 }
 
 /// Finds the highest lossless rate in datagrams per second. Runs one unpaced trial, then up to

@@ -79,18 +79,12 @@ impl ThirdPartyVpn {
             ensure_debian_packages(&["wireguard-tools"], shutdown)?;
         }
         match self {
-            Self::WireguardGo => install_go_module(
-                WIREGUARD_MODULE,
-                WIREGUARD_GO_VERSION,
-                "wireguard",
-                shutdown,
-            ),
-            Self::Boringtun => install_crate(
-                "boringtun-cli",
-                BORINGTUN_VERSION,
-                "boringtun-cli",
-                shutdown,
-            ),
+            Self::WireguardGo => {
+                install_go_module(WIREGUARD_MODULE, WIREGUARD_GO_VERSION, "wireguard", shutdown)
+            }
+            Self::Boringtun => {
+                install_crate("boringtun-cli", BORINGTUN_VERSION, "boringtun-cli", shutdown)
+            }
             Self::Gotatun => install_crate("gotatun-cli", GOTATUN_VERSION, "gotatun", shutdown),
             Self::Nebula => install_from_debian(&["nebula"], shutdown),
             Self::Openvpn => install_from_debian(&["openvpn"], shutdown),
@@ -104,16 +98,10 @@ fn install_from_debian(packages: &[&str], shutdown: &Shutdown) -> Result<Install
     ensure_debian_packages(packages, shutdown)?;
     let name = packages[0];
     let binary = find_executable(name).with_context(|| {
-        format!(
-            "binary {name} not found after installing {}",
-            packages.join(", ")
-        )
+        format!("binary {name} not found after installing {}", packages.join(", "))
     })?;
     let version = package_version(name, shutdown)?;
-    Ok(InstalledVpn {
-        binary,
-        version: format!("{version} (Debian package {name})"),
-    })
+    Ok(InstalledVpn { binary, version: format!("{version} (Debian package {name})") })
 }
 
 /// Installs any of the Debian `packages` that are missing.
@@ -129,9 +117,7 @@ pub fn ensure_debian_packages(packages: &[&str], shutdown: &Shutdown) -> Result<
     eprintln!("bench: installing from Debian: {}", missing.join(", "));
     let apt = |arguments: &[&str]| {
         let mut command = Command::new("apt-get");
-        command
-            .args(arguments)
-            .env("DEBIAN_FRONTEND", "noninteractive");
+        command.args(arguments).env("DEBIAN_FRONTEND", "noninteractive");
         run(&mut command, INSTALL_TIMEOUT, shutdown)
     };
     apt(&["update", "-q"])?;
@@ -176,14 +162,8 @@ fn install_go_module(
             .env("CGO_ENABLED", "0");
         run(&mut command, INSTALL_TIMEOUT, shutdown)?;
     }
-    let go = go_path.and_then(|go| {
-        run(
-            Command::new(go).arg("version"),
-            VERSION_QUERY_TIMEOUT,
-            shutdown,
-        )
-        .ok()
-    });
+    let go = go_path
+        .and_then(|go| run(Command::new(go).arg("version"), VERSION_QUERY_TIMEOUT, shutdown).ok());
     let go = go.unwrap_or_default();
     let go = go.split(' ').nth(2).unwrap_or("unknown Go").to_owned();
     Ok(InstalledVpn {
@@ -227,8 +207,5 @@ fn require_built_file(file: PathBuf) -> Result<PathBuf> {
 
 /// Returns the path of the benchmark cache directory `name`.
 fn cache_directory(name: &str) -> Result<PathBuf> {
-    Ok(ClusterPaths::from_environment()?
-        .cache
-        .join("bench")
-        .join(name))
+    Ok(ClusterPaths::from_environment()?.cache.join("bench").join(name))
 }

@@ -19,11 +19,7 @@ pub(super) fn add_state(from: &Endpoint, to: &Endpoint) -> String {
 
 /// Runs `ip` in a temporary network namespace, and returns its error.
 pub(super) fn try_ip(arguments: &str) -> Result<()> {
-    processes::run(
-        Command::new("unshare")
-            .args(["--net", "ip"])
-            .args(arguments.split(' ')),
-    )?;
+    processes::run(Command::new("unshare").args(["--net", "ip"]).args(arguments.split(' ')))?;
     Ok(())
 }
 

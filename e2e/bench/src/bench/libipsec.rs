@@ -30,10 +30,8 @@ pub(super) fn start_tunnel(binary: &Path, shutdown: &Shutdown) -> Result<Daemons
         // Give each charon a private /run, because it assumes exclusive use of that directory.
         let run_directory = directory.join(format!("{letter}.run"));
         fs::create_dir(&run_directory)?;
-        let settings = daemons.write(
-            &format!("{letter}.conf"),
-            &strongswan_conf(endpoint, &directory),
-        )?;
+        let settings =
+            daemons.write(&format!("{letter}.conf"), &strongswan_conf(endpoint, &directory))?;
         daemons.write(&format!("{letter}.swanctl"), &swanctl_conf(endpoint, peer))?;
         let address = format!("address add {}/32 dev lo", endpoint.inner);
         ip(endpoint.namespace, &address, shutdown)?;
@@ -50,12 +48,7 @@ pub(super) fn start_tunnel(binary: &Path, shutdown: &Shutdown) -> Result<Daemons
         let file = directory.join(format!("{}.swanctl", endpoint.letter));
         daemons.wait_for("waiting for charon's control socket", shutdown, || {
             let file = file.to_str().context("path is not valid UTF-8")?;
-            swanctl(
-                endpoint,
-                &directory,
-                &["--load-all", "--file", file],
-                shutdown,
-            )
+            swanctl(endpoint, &directory, &["--load-all", "--file", file], shutdown)
         })?;
     }
     daemons.wait_for("waiting for the IPsec SAs", shutdown, || {

@@ -53,20 +53,12 @@ impl VethLink {
         for (endpoint, _) in ENDPOINT_PAIRS {
             let (name, outer) = (endpoint.namespace, endpoint.outer);
             ip(name, "link set lo up", shutdown)?;
-            ip(
-                name,
-                &format!("address add {outer}/24 dev {VETH_NAME}"),
-                shutdown,
-            )?;
+            ip(name, &format!("address add {outer}/24 dev {VETH_NAME}"), shutdown)?;
             ip(name, &format!("link set {VETH_NAME} mtu 1500 up"), shutdown)?;
         }
         let route = format!("route add {FAN_OUT_SUBNET} via {}", SERVER.outer);
         ip(client, &route, shutdown)?;
-        ip(
-            server,
-            &format!("route add local {FAN_OUT_SUBNET} dev lo"),
-            shutdown,
-        )?;
+        ip(server, &format!("route add local {FAN_OUT_SUBNET} dev lo"), shutdown)?;
         Ok(link)
     }
 }
@@ -89,9 +81,7 @@ pub(super) fn ip(namespace: &str, arguments: &str, shutdown: &Shutdown) -> Resul
 /// No unrelated process is affected: only the benchmark uses these namespaces, and the caller holds
 /// the [`BenchLock`].
 fn remove_namespaces() {
-    let mut names = ENDPOINT_PAIRS
-        .map(|(endpoint, _)| endpoint.namespace.to_owned())
-        .to_vec();
+    let mut names = ENDPOINT_PAIRS.map(|(endpoint, _)| endpoint.namespace.to_owned()).to_vec();
     names.push(format!("{}-ks", CLIENT.namespace));
     let mut remaining = namespace::list_pids(&names);
     for pid in &remaining {

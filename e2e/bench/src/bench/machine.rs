@@ -73,10 +73,7 @@ mod tests {
     #[test]
     fn parses_cpu_model_from_cpuinfo() {
         let text = "processor\t: 0\nmodel name\t: A Processor @ 2.0GHz\nflags\t: aes\n";
-        assert_eq!(
-            parse_cpu_model(text).as_deref(),
-            Some("A Processor @ 2.0GHz")
-        );
+        assert_eq!(parse_cpu_model(text).as_deref(), Some("A Processor @ 2.0GHz"));
         assert_eq!(parse_cpu_model("processor\t: 0\n"), None);
     }
 }

@@ -77,16 +77,11 @@ pub enum BenchMetric {
 impl BenchMetric {
     /// Returns all metrics, in the order of the results table.
     pub fn all() -> impl Iterator<Item = Self> {
-        [
-            Self::InPods,
-            Self::FirstRequest,
-            Self::TailLatency,
-            Self::CpuInPods,
-        ]
-        .into_iter()
-        .flat_map(|metric| PodLoad::ALL.map(metric))
-        .chain([Self::NodeConntrackEntries])
-        .chain(Self::BETWEEN_NAMESPACES)
+        [Self::InPods, Self::FirstRequest, Self::TailLatency, Self::CpuInPods]
+            .into_iter()
+            .flat_map(|metric| PodLoad::ALL.map(metric))
+            .chain([Self::NodeConntrackEntries])
+            .chain(Self::BETWEEN_NAMESPACES)
     }
 
     const BETWEEN_NAMESPACES: [Self; 26] = [

@@ -21,9 +21,7 @@ pub(super) fn start_tunnel(binary: &Path, shutdown: &Shutdown) -> Result<Daemons
     let directory = daemons.directory().to_owned();
     let openssl = |arguments: String| {
         let mut command = Command::new("openssl");
-        command
-            .args(arguments.split_whitespace())
-            .current_dir(&directory);
+        command.args(arguments.split_whitespace()).current_dir(&directory);
         run(&mut command, OPENSSL_TIMEOUT, shutdown)
     };
     let mut fingerprints = Vec::new();
@@ -34,10 +32,8 @@ pub(super) fn start_tunnel(binary: &Path, shutdown: &Shutdown) -> Result<Daemons
              -keyout {letter}.key -out {letter}.pem"
         ))?;
         let output = openssl(format!("x509 -in {letter}.pem -noout -fingerprint -sha256"))?;
-        let (_, fingerprint) = output
-            .trim()
-            .split_once('=')
-            .context("openssl printed no certificate fingerprint")?;
+        let (_, fingerprint) =
+            output.trim().split_once('=').context("openssl printed no certificate fingerprint")?;
         fingerprints.push(fingerprint.to_owned());
     }
     let roles = ["--tls-client", "--tls-server --dh none"];

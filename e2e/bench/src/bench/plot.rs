@@ -30,11 +30,7 @@ const MUTED_TEXT_COLOUR: &str = "#5c666f";
 pub fn render_svg(machine: &Machine, rounds: &Rounds) -> String {
     let paths = rounds.paths();
     let panels: Vec<BenchMetric> = BenchMetric::all()
-        .filter(|metric| {
-            paths
-                .iter()
-                .any(|path| rounds.summary(*path, *metric).is_some())
-        })
+        .filter(|metric| paths.iter().any(|path| rounds.summary(*path, *metric).is_some()))
         .collect();
     let panel = TITLE_HEIGHT + BAR_HEIGHT * paths.len() as f64;
     let lines = panels.len().div_ceil(COLUMNS) as f64;
@@ -99,30 +95,17 @@ fn draw_header(text: &mut String, machine: &Machine, rounds: &Rounds) {
 
 /// Draws the panel for one metric with its top left corner at the origin.
 fn draw_panel(text: &mut String, metric: BenchMetric, paths: &[DataPath], rounds: &Rounds) {
-    let better = if metric.higher_is_better() {
-        "more is better"
-    } else {
-        "less is better"
-    };
+    let better = if metric.higher_is_better() { "more is better" } else { "less is better" };
     let _ = writeln!(
         text,
         "<text x=\"0\" y=\"16\" font-weight=\"600\">{}, {}<tspan dx=\"6\" font-weight=\"400\" fill=\"{MUTED_TEXT_COLOUR}\">({better})</tspan></text>",
         escape_xml(metric.title()),
         escape_xml(metric.unit())
     );
-    let spreads: Vec<(DataPath, Option<MetricSummary>)> = paths
-        .iter()
-        .map(|path| (*path, rounds.summary(*path, metric)))
-        .collect();
-    let max = spreads
-        .iter()
-        .filter_map(|(_, spread)| spread.map(|it| it.max))
-        .fold(0.0, f64::max);
-    let scale = if max > 0.0 {
-        (PANEL_WIDTH - LABEL_WIDTH - VALUE_WIDTH) / max
-    } else {
-        0.0
-    };
+    let spreads: Vec<(DataPath, Option<MetricSummary>)> =
+        paths.iter().map(|path| (*path, rounds.summary(*path, metric))).collect();
+    let max = spreads.iter().filter_map(|(_, spread)| spread.map(|it| it.max)).fold(0.0, f64::max);
+    let scale = if max > 0.0 { (PANEL_WIDTH - LABEL_WIDTH - VALUE_WIDTH) / max } else { 0.0 };
     for (number, (path, spread)) in spreads.iter().enumerate() {
         let y = TITLE_HEIGHT - 8.0 + BAR_HEIGHT * number as f64;
         let _ = writeln!(
@@ -184,9 +167,7 @@ fn draw_bar(
 }
 
 fn escape_xml(text: &str) -> String {
-    text.replace('&', "&amp;")
-        .replace('<', "&lt;")
-        .replace('>', "&gt;")
+    text.replace('&', "&amp;").replace('<', "&lt;").replace('>', "&gt;")
 }
 
 #[cfg(test)]

@@ -72,10 +72,7 @@ impl PodLoad {
         round_trip_ms: u8,
         loss_per_mille: u8,
     ) -> Self {
-        let quality = LinkQuality {
-            round_trip_ms,
-            loss_per_mille,
-        };
+        let quality = LinkQuality { round_trip_ms, loss_per_mille };
         Self::new(name, title, PodTraffic::OverLink(quality), Neighbours::Idle)
     }
 
@@ -85,11 +82,6 @@ impl PodLoad {
         traffic: PodTraffic,
         neighbours: Neighbours,
     ) -> Self {
-        Self {
-            name,
-            title,
-            traffic,
-            neighbours,
-        }
+        Self { name, title, traffic, neighbours }
     }
 }

@@ -41,19 +41,14 @@ pub fn run(
     shutdown: &Shutdown,
 ) -> Result<Rounds> {
     let cluster = Cluster::connect()?;
-    if loads
-        .iter()
-        .any(|load| matches!(load.traffic, PodTraffic::OverLink(_)))
-    {
+    if loads.iter().any(|load| matches!(load.traffic, PodTraffic::OverLink(_))) {
         super::install::ensure_debian_packages(&slow_link::PACKAGES, shutdown)?;
     }
     let neighbours = create_plain_namespace(&cluster, "bench-neighbours")?;
     let busy_loops = BusyLoops::start(&neighbours)?;
     let mut rounds = Rounds::default();
     for paths in paths.chunks(MAX_PATHS_AT_ONCE) {
-        rounds
-            .all
-            .extend(compare(&cluster, paths, loads, &busy_loops, plan, shutdown)?.all);
+        rounds.all.extend(compare(&cluster, paths, loads, &busy_loops, plan, shutdown)?.all);
     }
     Ok(rounds)
 }
@@ -138,12 +133,7 @@ impl<'a> Pair<'a> {
         let service = namespace.json(&["service", &role.server()])?;
         let service = service["spec"]["clusterIP"].as_str();
         let service = service.context("the Service has no address")?;
-        let pair = Self {
-            namespace,
-            path,
-            role,
-            service: service.to_owned(),
-        };
+        let pair = Self { namespace, path, role, service: service.to_owned() };
         for pod in manifests::pair(path, role, service) {
             namespace.apply(&pod)?;
         }
@@ -184,22 +174,12 @@ impl<'a> Pair<'a> {
         let measured = traffic::measure(self, load.traffic, seconds, background)?;
         let mut values = vec![(BenchMetric::InPods(load), measured.rate)];
         if load.neighbours == Neighbours::Idle {
-            let scale = if load.traffic == PodTraffic::Stream {
-                1.0
-            } else {
-                1e6
-            };
-            values.push((
-                BenchMetric::CpuInPods(load),
-                scale * measured.cpus / measured.rate,
-            ));
+            let scale = if load.traffic == PodTraffic::Stream { 1.0 } else { 1e6 };
+            values.push((BenchMetric::CpuInPods(load), scale * measured.cpus / measured.rate));
         }
         if counts_entries {
             let entries = self.run_conntrack("--dump")?.lines().count() as f64;
-            values.push((
-                BenchMetric::NodeConntrackEntries,
-                1e3 * entries / measured.requests,
-            ));
+            values.push((BenchMetric::NodeConntrackEntries, 1e3 * entries / measured.requests));
         }
         Ok(Sample {
             title: load.title.to_owned(),
@@ -229,18 +209,13 @@ impl<'a> Pair<'a> {
         let new_client = connect(&Role::New.client(), 0)?;
 
         // A stream needs about a hundred losses for a stable rate.
-        let seconds = if quality.loss_per_mille > 0 {
-            5 * seconds
-        } else {
-            seconds
-        };
+        let seconds = if quality.loss_per_mille > 0 { 5 * seconds } else { seconds };
         let mut connections = latency::connect_all(&client, self.host())?;
         let stream = || traffic::measure(self, load.traffic, seconds, background);
         let (stream, tail) = latency::measure_tail_during(&mut connections, stream)?;
         // By now, the nodes have finished their work for the new pod.
         let first = latency::measure_first_request(&new_client, self.host());
-        self.namespace
-            .kubectl(&["delete", "pod", &Role::New.client()])?;
+        self.namespace.kubectl(&["delete", "pod", &Role::New.client()])?;
         Ok(Sample {
             title: load.title.to_owned(),
             values: vec![
@@ -299,11 +274,7 @@ impl BusyLoops {
     }
 
     fn set_running(&self, is_running: bool) -> Result<()> {
-        let signal = if is_running {
-            Signal::SIGCONT
-        } else {
-            Signal::SIGSTOP
-        };
+        let signal = if is_running { Signal::SIGCONT } else { Signal::SIGSTOP };
         Ok(self.0.iter().try_for_each(|it| it.send_signal(signal))?)
     }
 }

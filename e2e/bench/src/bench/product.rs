@@ -37,11 +37,8 @@ impl MemberPair {
     ) -> Result<Self> {
         // Construct `Self` first so that `Drop` runs the script's `down` action on any later
         // failure.
-        let mut members = Self {
-            destination: SERVER.outer,
-            pids: Vec::new(),
-            time_to_first_packet: None,
-        };
+        let mut members =
+            Self { destination: SERVER.outer, pids: Vec::new(), time_to_first_packet: None };
         let mut command = script("up");
         command
             .args([CLIENT.outer, SERVER.outer].map(|address| address.to_string()))
@@ -61,11 +58,7 @@ impl MemberPair {
     /// registration, because members do not persist keys.
     fn restart(&mut self, bin_dir: &Path, shutdown: &Shutdown) -> Result<()> {
         let mut command = script("restart");
-        let output = run(
-            command.env("GETVPN_BIN_DIR", bin_dir),
-            SCRIPT_TIMEOUT,
-            shutdown,
-        )?;
+        let output = run(command.env("GETVPN_BIN_DIR", bin_dir), SCRIPT_TIMEOUT, shutdown)?;
         let (pids, started) = parse_script_output::<u64>(&output)
             .with_context(|| format!("unexpected output from product-up.sh restart: {output:?}"))?;
         if let (Some(client_pid), [new]) = (self.pids.first_mut(), pids.as_slice()) {
@@ -97,10 +90,8 @@ fn script(action: &str) -> Command {
 
 /// Parses the script's output into the PIDs from its `pid N` lines and the value on its last line.
 fn parse_script_output<Last: std::str::FromStr>(output: &str) -> Option<(Vec<u32>, Last)> {
-    let pids: Vec<u32> = output
-        .lines()
-        .filter_map(|line| line.strip_prefix("pid ")?.parse().ok())
-        .collect();
+    let pids: Vec<u32> =
+        output.lines().filter_map(|line| line.strip_prefix("pid ")?.parse().ok()).collect();
     let last = output.lines().last()?.trim().parse().ok()?;
     (!pids.is_empty()).then_some((pids, last))
 }
@@ -112,15 +103,9 @@ mod tests {
     #[test]
     fn parses_pids_and_last_line_of_script_output() {
         let output = "pid 17\npid 18\n10.201.0.2\n";
-        assert_eq!(
-            parse_script_output(output),
-            Some((vec![17, 18], Ipv4Addr::new(10, 201, 0, 2)))
-        );
+        assert_eq!(parse_script_output(output), Some((vec![17, 18], Ipv4Addr::new(10, 201, 0, 2))));
         assert_eq!(parse_script_output::<Ipv4Addr>("10.201.0.2\n"), None);
         assert_eq!(parse_script_output::<Ipv4Addr>("pid 17\n"), None);
-        assert_eq!(
-            parse_script_output("pid 17\n1700\n"),
-            Some((vec![17], 1700_u64))
-        );
+        assert_eq!(parse_script_output("pid 17\n1700\n"), Some((vec![17], 1700_u64)));
     }
 }

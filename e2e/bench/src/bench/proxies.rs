@@ -34,11 +34,7 @@ impl Config<'_> {
         for &port in self.ports {
             let plain = format!("127.0.0.1:{port}");
             let encrypted = format!("{}:{} {tls}", self.server, port + 1);
-            let (bind, server) = if is_client {
-                (plain, encrypted)
-            } else {
-                (encrypted, plain)
-            };
+            let (bind, server) = if is_client { (plain, encrypted) } else { (encrypted, plain) };
             config += &format!("listen port-{port}\n bind {bind}\n server next {server}\n");
             if self.pooled_port == Some(port) {
                 config += " mode http\n http-reuse always\n";

@@ -37,10 +37,7 @@ impl BackgroundLoad {
         let cpu_count = std::thread::available_parallelism().map_or(1, usize::from);
         let mut own_pids = own_pids.to_vec();
         own_pids.push(std::process::id());
-        Self {
-            own_pids,
-            cpu_count: cpu_count as f64,
-        }
+        Self { own_pids, cpu_count: cpu_count as f64 }
     }
 
     /// Waits up to `timeout` for background CPU usage to become low. Returns immediately if
@@ -59,10 +56,7 @@ impl BackgroundLoad {
     }
 
     pub(super) fn snapshot(&self) -> CpuSnapshot {
-        CpuSnapshot {
-            seconds: self.cpu_seconds(),
-            at: Instant::now(),
-        }
+        CpuSnapshot { seconds: self.cpu_seconds(), at: Instant::now() }
     }
 
     /// Returns the fraction of total CPU capacity, from 0 to 1, that unrelated processes have used
@@ -107,11 +101,7 @@ mod tests {
 
     #[test]
     fn excludes_own_processes_descendants_and_kernel_threads() {
-        let process = |id, parent| ProcStat {
-            id,
-            parent,
-            ..ProcStat::default()
-        };
+        let process = |id, parent| ProcStat { id, parent, ..ProcStat::default() };
         let all = [
             process(1, 0),
             process(2, 0),

@@ -109,9 +109,6 @@ mod tests {
         assert_eq!(report["versions"]["getvpn"], "0123456789ab (rustc 1.95.0)");
         assert_eq!(report["medians"]["getvpn"]["tcpOneStream"]["median"], 7.0);
         assert_eq!(report["rounds"].as_array().map(Vec::len), Some(3));
-        assert_eq!(
-            report["rounds"][2]["samples"][0]["values"]["roundTripMedian"],
-            200.0
-        );
+        assert_eq!(report["rounds"][2]["samples"][0]["values"]["roundTripMedian"], 200.0);
     }
 }

@@ -19,14 +19,8 @@ use super::measure::{BenchMetric, RequestLoad};
 use super::{CLIENT, ENDPOINT_PAIRS, HTTP_PORT, REDIS_PORT, SERVER};
 
 /// The Debian packages that these loads and their data paths need.
-pub const PACKAGES: [&str; 6] = [
-    "haproxy",
-    "nginx-light",
-    "redis-server",
-    "redis-tools",
-    "wireguard-tools",
-    "wrk",
-];
+pub const PACKAGES: [&str; 6] =
+    ["haproxy", "nginx-light", "redis-server", "redis-tools", "wireguard-tools", "wrk"];
 const TIMEOUT: Duration = Duration::from_secs(60);
 
 /// nginx and Redis behind a data path.
@@ -71,12 +65,7 @@ impl<'a> Servers<'a> {
                 "x".repeat(1024)
             ),
         )?;
-        processes.start(
-            &SERVER,
-            Path::new("nginx"),
-            &["-c", &config.to_string_lossy()],
-            &[],
-        )?;
+        processes.start(&SERVER, Path::new("nginx"), &["-c", &config.to_string_lossy()], &[])?;
         processes.start(
             &SERVER,
             Path::new("redis-server"),
@@ -88,18 +77,10 @@ impl<'a> Servers<'a> {
                 &format!("curl -sf --noproxy * http://{destination}:{HTTP_PORT}/"),
                 shutdown,
             )?;
-            run_client(
-                &format!("redis-cli -h {destination} -p {REDIS_PORT} ping"),
-                shutdown,
-            )
-            .map(drop)
+            run_client(&format!("redis-cli -h {destination} -p {REDIS_PORT} ping"), shutdown)
+                .map(drop)
         })?;
-        Ok(Self {
-            processes,
-            destination,
-            daemon_pids,
-            shutdown,
-        })
+        Ok(Self { processes, destination, daemon_pids, shutdown })
     }
 
     pub(super) fn measure(&self, load: RequestLoad) -> Result<Vec<(BenchMetric, f64)>> {
@@ -144,18 +125,10 @@ impl<'a> Servers<'a> {
                         &[],
                     )?;
                 }
-                let pids = [
-                    neighbours.pids(),
-                    self.processes.pids(),
-                    self.daemon_pids.clone(),
-                ]
-                .concat();
-                let isolated = pids
-                    .into_iter()
-                    .filter(|_| load == RequestLoad::BusyContainers);
-                let _cgroups = isolated
-                    .map(CpuCgroup::create_for)
-                    .collect::<Result<Vec<_>>>()?;
+                let pids =
+                    [neighbours.pids(), self.processes.pids(), self.daemon_pids.clone()].concat();
+                let isolated = pids.into_iter().filter(|_| load == RequestLoad::BusyContainers);
+                let _cgroups = isolated.map(CpuCgroup::create_for).collect::<Result<Vec<_>>>()?;
                 self.wrk(1, "0", "")?.rate
             }
             RequestLoad::Redis => {
@@ -166,10 +139,8 @@ impl<'a> Servers<'a> {
                     ),
                     self.shutdown,
                 )?;
-                let rate = output
-                    .lines()
-                    .last()
-                    .and_then(|line| line.split('"').nth(3)?.parse().ok());
+                let rate =
+                    output.lines().last().and_then(|line| line.split('"').nth(3)?.parse().ok());
                 rate.with_context(|| format!("unexpected output from redis-benchmark: {output}"))?
             }
         };
@@ -203,18 +174,13 @@ impl<'a> Servers<'a> {
             thread::sleep(lead);
             let before = self.cpu_seconds(start)?;
             thread::sleep(duration.saturating_sub(start.elapsed()));
-            let (after, window) = (
-                self.cpu_seconds(start)?,
-                start.elapsed().saturating_sub(lead),
-            );
+            let (after, window) = (self.cpu_seconds(start)?, start.elapsed().saturating_sub(lead));
             let kibibytes = self
                 .daemon_pids
                 .iter()
                 .map(|pid| read_field(&format!("/proc/{pid}/status"), "RssAnon:", 0))
                 .sum::<Result<_>>()?;
-            let output = client
-                .join()
-                .unwrap_or_else(|panic| std::panic::resume_unwind(panic))?;
+            let output = client.join().unwrap_or_else(|panic| std::panic::resume_unwind(panic))?;
             let fields = output.lines().last().unwrap_or_default().split('\t');
             let [requests @ (1.0..), microseconds, median_microseconds, 0.0] =
                 Vec::<f64>::from_iter(fields.flat_map(str::parse))[..]
@@ -224,12 +190,7 @@ impl<'a> Servers<'a> {
             let rate = requests / (microseconds / 1e6 - lead.as_secs_f64());
             let cpu = [0, 1]
                 .map(|index| (after[index] - before[index]) * 1e6 / (rate * window.as_secs_f64()));
-            Ok(HttpResult {
-                rate,
-                median_microseconds,
-                cpu,
-                kibibytes,
-            })
+            Ok(HttpResult { rate, median_microseconds, cpu, kibibytes })
         })
     }
 
@@ -263,21 +224,12 @@ fn set_ipv4_option(namespace: &str, name: &str, value: &str) -> Result<()> {
 }
 
 fn run_client(line: &str, shutdown: &Shutdown) -> Result<String> {
-    run(
-        build_netns_command(CLIENT.namespace, "env").args(line.split(' ')),
-        TIMEOUT,
-        shutdown,
-    )
+    run(build_netns_command(CLIENT.namespace, "env").args(line.split(' ')), TIMEOUT, shutdown)
 }
 
 /// Returns the number at `index` after the word `key` in a file.
 fn read_field(path: &str, key: &str, index: usize) -> Result<f64> {
     let text = fs::read_to_string(path)?;
-    let field = text
-        .split_whitespace()
-        .skip_while(|word| *word != key)
-        .nth(index + 1);
-    Ok(field
-        .with_context(|| format!("{path} has no {key}"))?
-        .parse()?)
+    let field = text.split_whitespace().skip_while(|word| *word != key).nth(index + 1);
+    Ok(field.with_context(|| format!("{path} has no {key}"))?.parse()?)
 }

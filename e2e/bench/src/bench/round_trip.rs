@@ -46,10 +46,7 @@ pub(super) fn wait_for_first_echo(
     with_echo_server(RETRY_INTERVAL, |client| {
         loop {
             check_interrupted(shutdown)?;
-            ensure!(
-                start.elapsed() < timeout,
-                "no UDP echo received from {destination}"
-            );
+            ensure!(start.elapsed() < timeout, "no UDP echo received from {destination}");
             // Until the path is up, connecting or sending may fail, and datagrams may be lost.
             let sent =
                 connect(client, destination).is_ok() && client.send(&[0; SMALL_PAYLOAD]).is_ok();

@@ -43,16 +43,10 @@ pub struct BenchPlan {
 pub fn run(plan: &BenchPlan, progress: &mut Progress, shutdown: &Shutdown) -> Result<Rounds> {
     let _lock = BenchLock::acquire()?;
     let paths = Vec::from_iter(plan.paths.iter().map(|(path, _)| *path));
-    alternate(
-        &paths,
-        plan.rounds,
-        progress,
-        shutdown,
-        |index, round, progress| {
-            let installed = plan.paths[index].1.as_ref();
-            measure_data_path(plan, installed, round, progress, shutdown)
-        },
-    )
+    alternate(&paths, plan.rounds, progress, shutdown, |index, round, progress| {
+        let installed = plan.paths[index].1.as_ref();
+        measure_data_path(plan, installed, round, progress, shutdown)
+    })
 }
 
 /// Calls `measure` with the index of each path in turn, `count` times.
@@ -68,12 +62,7 @@ pub(super) fn alternate(
         for (index, path) in paths.iter().enumerate() {
             check_interrupted(shutdown)?;
             progress.begin_step(&format!("round {number} of {count}: {path}"));
-            let mut round = Round {
-                path: *path,
-                number,
-                samples: Vec::new(),
-                failure: None,
-            };
+            let mut round = Round { path: *path, number, samples: Vec::new(), failure: None };
             let outcome = measure(index, &mut round, progress);
             check_interrupted(shutdown)?;
             match outcome {
@@ -129,12 +118,7 @@ fn sample_when_idle(
             background.wait_until_idle(settings.idle_timeout, shutdown)?;
             continue;
         }
-        return Ok(Sample {
-            title: load.title(),
-            values,
-            background_cpu: share,
-            retried,
-        });
+        return Ok(Sample { title: load.title(), values, background_cpu: share, retried });
     }
 }
 
@@ -147,13 +131,7 @@ fn apply_load(
     let destination = tunnel.destination();
     let daemons = tunnel.daemon_pids();
     let streams = |streams| {
-        stream::measure(
-            destination,
-            streams,
-            settings.stream_seconds,
-            &daemons,
-            shutdown,
-        )
+        stream::measure(destination, streams, settings.stream_seconds, &daemons, shutdown)
     };
     match load {
         Load::Requests(load) => Servers::start(destination, daemons, shutdown)?.measure(load),
@@ -187,20 +165,16 @@ fn apply_load(
             let flow = streams(Streams::OneWay(count))?;
             let (rate, cpu_metric) = match count {
                 1 => (BenchMetric::TcpOneStream, Some(BenchMetric::CpuOneStream)),
-                4 => (
-                    BenchMetric::TcpFourStreams,
-                    Some(BenchMetric::CpuFourStreams),
-                ),
+                4 => (BenchMetric::TcpFourStreams, Some(BenchMetric::CpuFourStreams)),
                 _ => (BenchMetric::TcpEightStreams, None),
             };
             let mut values = vec![(rate, flow.rate)];
             values.extend(cpu_metric.zip(flow.cpu_per_gbit));
             Ok(values)
         }
-        Load::TcpBidirectional => Ok(vec![(
-            BenchMetric::TcpBidirectional,
-            streams(Streams::Bidirectional)?.rate,
-        )]),
+        Load::TcpBidirectional => {
+            Ok(vec![(BenchMetric::TcpBidirectional, streams(Streams::Bidirectional)?.rate)])
+        }
         Load::LosslessUdp(size) => {
             let metric = if size == LARGE_PAYLOAD {
                 BenchMetric::LosslessRateLarge
@@ -224,13 +198,10 @@ fn apply_load(
         // Skip data paths with overlay addresses, because they do not route the fan-out subnet.
         Load::FanOutFlood if destination != SERVER.outer => Ok(Vec::new()),
         Load::FanOutFlood => {
-            let (network, _) = FAN_OUT_SUBNET
-                .split_once('/')
-                .context("fan-out subnet is not in CIDR notation")?;
+            let (network, _) =
+                FAN_OUT_SUBNET.split_once('/').context("fan-out subnet is not in CIDR notation")?;
             let first = u32::from(network.parse::<Ipv4Addr>()?) + 1;
-            let all: Vec<_> = (first..first + FAN_OUT_DESTINATIONS)
-                .map(Ipv4Addr::from)
-                .collect();
+            let all: Vec<_> = (first..first + FAN_OUT_DESTINATIONS).map(Ipv4Addr::from).collect();
             let trial = datagrams::send(&all, SMALL_PAYLOAD, settings.flood_duration, None)?;
             Ok(vec![(BenchMetric::FanOutFlood, trial.received)])
         }

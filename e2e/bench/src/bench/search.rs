@@ -90,25 +90,17 @@ mod tests {
         let mut tried = 0;
         while let Some(rate) = search.next_rate() {
             tried += 1;
-            search.record(Trial {
-                sent: rate,
-                received: rate.min(capacity),
-            });
+            search.record(Trial { sent: rate, received: rate.min(capacity) });
         }
         (search.best_rate(), tried)
     }
 
     #[test]
     fn the_rate_is_found_from_above_and_from_below() {
-        for (capacity, carried) in [
-            (100_000.0, 250_000.0),
-            (100_000.0, 40_000.0),
-            (9_000.0, 8_000.0),
-        ] {
-            let flood = Trial {
-                sent: 400_000.0,
-                received: carried,
-            };
+        for (capacity, carried) in
+            [(100_000.0, 250_000.0), (100_000.0, 40_000.0), (9_000.0, 8_000.0)]
+        {
+            let flood = Trial { sent: 400_000.0, received: carried };
             let (found, tried) = simulate_search(capacity, flood, 12);
             assert!(found <= capacity * (1.0 + MAX_LOSS) + 1.0, "{found}");
             assert!(found > capacity * 0.9, "{found} of {capacity}");
@@ -118,15 +110,9 @@ mod tests {
 
     #[test]
     fn trial_fails_if_sender_misses_target_rate() {
-        let flood = Trial {
-            sent: 100_000.0,
-            received: 100_000.0,
-        };
+        let flood = Trial { sent: 100_000.0, received: 100_000.0 };
         let mut search = RateSearch::from_flood(flood, 3);
-        let slow = Trial {
-            sent: 50_000.0,
-            received: 50_000.0,
-        };
+        let slow = Trial { sent: 50_000.0, received: 50_000.0 };
         search.record(slow);
         assert_eq!(search.best_rate(), 0.0);
         assert_eq!(search.next_rate(), Some(60_000.0));
@@ -134,19 +120,9 @@ mod tests {
 
     #[test]
     fn limits_trials_and_reports_zero_for_dead_path() {
-        let dead = Trial {
-            sent: 300_000.0,
-            received: 0.0,
-        };
+        let dead = Trial { sent: 300_000.0, received: 0.0 };
         assert_eq!(simulate_search(0.0, dead, 7), (0.0, 7));
         assert_eq!(simulate_search(1e6, dead, 0), (0.0, 0));
-        assert_eq!(
-            Trial {
-                sent: 0.0,
-                received: 0.0
-            }
-            .loss(),
-            1.0
-        );
+        assert_eq!(Trial { sent: 0.0, received: 0.0 }.loss(), 1.0);
     }
 }

@@ -108,19 +108,14 @@ impl Rounds {
         if denominator <= 0.0 {
             return None;
         }
-        Some(Ratio {
-            medians: self.summary(first, metric)?.median / denominator,
-            worst: worst?,
-        })
+        Some(Ratio { medians: self.summary(first, metric)?.median / denominator, worst: worst? })
     }
 
     /// Returns the peak background CPU share, the number of noisy samples and the total number of
     /// samples. Discarded attempts are not counted.
     pub fn background_load_stats(&self) -> (f64, usize, usize) {
         let samples = || self.all.iter().flat_map(|round| &round.samples);
-        let largest = samples()
-            .map(|sample| sample.background_cpu)
-            .fold(0.0, f64::max);
+        let largest = samples().map(|sample| sample.background_cpu).fold(0.0, f64::max);
         let noisy =
             samples().filter(|sample| sample.background_cpu > super::quiet::MAX_BACKGROUND_CPU);
         (largest, noisy.count(), samples().count())
@@ -168,12 +163,7 @@ pub(super) mod tests {
         assert_eq!(median(&[9.0, 1.0, 2.0]), Some(2.0));
         let rounds = rounds(&[(9.0, 1.0), (1.0, 1.0), (2.0, 1.0)], &[]);
         let spread = rounds.summary(DataPath::Getvpn, BenchMetric::TcpOneStream);
-        let expected = MetricSummary {
-            median: 2.0,
-            min: 1.0,
-            max: 9.0,
-            rounds: 3,
-        };
+        let expected = MetricSummary { median: 2.0, min: 1.0, max: 9.0, rounds: 3 };
         assert_eq!(spread, Some(expected));
         assert_eq!(rounds.summary(WIREGUARD, BenchMetric::TcpOneStream), None);
     }
@@ -185,10 +175,7 @@ pub(super) mod tests {
             &[(4.0, 200.0), (3.0, 100.0), (4.0, 180.0)],
         );
         let ratio_for = |metric| rounds.ratio(DataPath::Getvpn, WIREGUARD, metric);
-        let expected = Ratio {
-            medians: 2.0,
-            worst: 1.5,
-        };
+        let expected = Ratio { medians: 2.0, worst: 1.5 };
         assert_eq!(ratio_for(BenchMetric::TcpOneStream), Some(expected));
         let rtt = ratio_for(BenchMetric::RttMedian).expect("both paths measured the RTT");
         assert_eq!(rtt.worst, 1.5);
@@ -200,13 +187,7 @@ pub(super) mod tests {
         let rounds = rounds(&[(8.0, 1.0), (1.0, 1.0)], &[(4.0, 1.0)]);
         let ratio = rounds.ratio(DataPath::Getvpn, WIREGUARD, BenchMetric::TcpOneStream);
         assert_eq!(ratio.map(|it| it.worst), Some(2.0));
-        assert_eq!(
-            rounds.ratio(DataPath::Getvpn, WIREGUARD, BenchMetric::Flood),
-            None
-        );
-        assert_eq!(
-            rounds.ratio(DataPath::Getvpn, DataPath::Veth, BenchMetric::TcpOneStream),
-            None
-        );
+        assert_eq!(rounds.ratio(DataPath::Getvpn, WIREGUARD, BenchMetric::Flood), None);
+        assert_eq!(rounds.ratio(DataPath::Getvpn, DataPath::Veth, BenchMetric::TcpOneStream), None);
     }
 }

@@ -81,18 +81,12 @@ pub(super) fn with_background_stream<T>(
     let directory = create_temp_dir()?;
     let server = start_server(directory.path(), shutdown)?;
     // A 600 s stream outlasts any measurement. The client is stopped when this function returns.
-    let mut client = Daemon::start(
-        &mut client_command(destination, 600),
-        &directory.path().join("client"),
-    )?;
+    let mut client =
+        Daemon::start(&mut client_command(destination, 600), &directory.path().join("client"))?;
     // Wait for two connections: the `iperf3` control connection and the data stream.
     wait_for_sockets(&server, ESTABLISHED, 2, shutdown)?;
     let outcome = action()?;
-    ensure!(
-        !client.has_exited(),
-        "iperf3 exited early: {}",
-        client.log_tail()
-    );
+    ensure!(!client.has_exited(), "iperf3 exited early: {}", client.log_tail());
     Ok(outcome)
 }
 
@@ -141,11 +135,7 @@ fn wait_for_sockets(server: &Daemon, state: &str, count: usize, shutdown: &Shutd
     let deadline = Instant::now() + SERVER_READY_TIMEOUT;
     while count_sockets(server.id(), state) < count {
         check_interrupted(shutdown)?;
-        ensure!(
-            Instant::now() < deadline,
-            "iperf3 is not ready: {}",
-            server.log_tail()
-        );
+        ensure!(Instant::now() < deadline, "iperf3 is not ready: {}", server.log_tail());
         std::thread::sleep(Duration::from_millis(10));
     }
     Ok(())
@@ -182,18 +172,9 @@ mod tests {
             "sum_received": { "bits_per_second": 2e9, "seconds": 4.0 },
             "sum_received_bidir_reverse": { "bits_per_second": 1e9, "seconds": 4.0 },
         }});
-        assert_eq!(
-            parse_throughput(&report, Streams::OneWay(4)),
-            Some((2.0, 8.0))
-        );
-        assert_eq!(
-            parse_throughput(&report, Streams::Bidirectional),
-            Some((3.0, 12.0))
-        );
-        assert_eq!(
-            parse_throughput(&json!({ "error": "no" }), Streams::OneWay(1)),
-            None
-        );
+        assert_eq!(parse_throughput(&report, Streams::OneWay(4)), Some((2.0, 8.0)));
+        assert_eq!(parse_throughput(&report, Streams::Bidirectional), Some((3.0, 12.0)));
+        assert_eq!(parse_throughput(&json!({ "error": "no" }), Streams::OneWay(1)), None);
     }
 
     #[test]

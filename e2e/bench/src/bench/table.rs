@@ -29,10 +29,7 @@ pub fn render(rounds: &Rounds, missing: &[SkippedPath]) -> String {
         DataPath::HttpProxies,
         DataPath::ThirdParty(ThirdPartyVpn::WireguardGo),
     ];
-    for ratios in baselines
-        .into_iter()
-        .filter_map(|baseline| render_ratios(rounds, baseline))
-    {
+    for ratios in baselines.into_iter().filter_map(|baseline| render_ratios(rounds, baseline)) {
         text.push('\n');
         text.push_str(&ratios);
     }
@@ -68,10 +65,7 @@ fn render_medians(rounds: &Rounds) -> String {
             if spread.rounds < 2 {
                 return median;
             }
-            let (min, max) = (
-                metric.format_value(spread.min),
-                metric.format_value(spread.max),
-            );
+            let (min, max) = (metric.format_value(spread.min), metric.format_value(spread.max));
             format!("{median} ({min} to {max})")
         }));
         rows.push(row);
@@ -104,11 +98,7 @@ fn render_ratios(rounds: &Rounds, baseline: DataPath) -> Option<String> {
     }
     let mut rows = vec![header];
     for metric in rounds.metrics() {
-        let better = if metric.higher_is_better() {
-            "more"
-        } else {
-            "less"
-        };
+        let better = if metric.higher_is_better() { "more" } else { "less" };
         let mut row = vec![metric.title().to_owned(), better.to_owned()];
         for path in &getvpn_paths {
             let ratio = rounds.ratio(*path, baseline, metric);
@@ -189,15 +179,10 @@ mod tests {
 
     #[test]
     fn medians_spreads_and_ratios_are_shown() {
-        let text = render(
-            &rounds(&[(8.0, 100.0), (6.0, 90.0)], &[(4.0, 200.0), (2.0, 180.0)]),
-            &[],
-        );
+        let text =
+            render(&rounds(&[(8.0, 100.0), (6.0, 90.0)], &[(4.0, 200.0), (2.0, 180.0)]), &[]);
         assert!(text.contains("7.00 (6.00 to 8.00)"), "{text}");
         let line = text.lines().find(|line| line.contains("| more"));
-        assert!(
-            line.is_some_and(|line| line.contains("2.33") && line.contains("2.00")),
-            "{text}"
-        );
+        assert!(line.is_some_and(|line| line.contains("2.33") && line.contains("2.00")), "{text}");
     }
 }

@@ -58,13 +58,8 @@ pub enum PodPath {
 
 impl PodPath {
     /// What a new installation offers. Each placement takes turns with its proxies.
-    pub const DEFAULT: [Self; 5] = [
-        Self::Plain,
-        Self::NodeAgent,
-        Self::Proxies,
-        Self::Sidecar,
-        Self::SmallProxies,
-    ];
+    pub const DEFAULT: [Self; 5] =
+        [Self::Plain, Self::NodeAgent, Self::Proxies, Self::Sidecar, Self::SmallProxies];
 
     pub(super) fn proxy_cpu(self) -> Option<&'static str> {
         match self {

@@ -29,28 +29,16 @@ pub(super) fn start_tunnel(
     let mut daemons = Daemons::new()?;
     let mut public = Vec::new();
     for (endpoint, _) in ENDPOINT_PAIRS {
-        let private = run(
-            Command::new("wg").arg("genkey"),
-            WG_COMMAND_TIMEOUT,
-            shutdown,
-        )?;
+        let private = run(Command::new("wg").arg("genkey"), WG_COMMAND_TIMEOUT, shutdown)?;
         let file = daemons.write(&key_name(endpoint), &private)?;
         let script = format!("exec wg pubkey <'{}'", file.display());
         let mut command = Command::new("sh");
-        public.push(run(
-            command.args(["-c", &script]),
-            WG_COMMAND_TIMEOUT,
-            shutdown,
-        )?);
+        public.push(run(command.args(["-c", &script]), WG_COMMAND_TIMEOUT, shutdown)?);
     }
     for (endpoint, _) in ENDPOINT_PAIRS {
         let device = device_name(endpoint);
         let Some((vpn, binary)) = userspace else {
-            ip(
-                endpoint.namespace,
-                &format!("link add {device} type wireguard"),
-                shutdown,
-            )?;
+            ip(endpoint.namespace, &format!("link add {device} type wireguard"), shutdown)?;
             continue;
         };
         daemons.remove_now_and_on_drop(control_socket_path(endpoint));
@@ -67,10 +55,9 @@ pub(super) fn start_tunnel(
 /// Returns the arguments and environment variables that run `vpn` in the foreground.
 fn launch_options(vpn: ThirdPartyVpn) -> (&'static str, &'static [(&'static str, &'static str)]) {
     match vpn {
-        ThirdPartyVpn::Boringtun => (
-            "--foreground --threads 2 --disable-drop-privileges --verbosity error",
-            &[],
-        ),
+        ThirdPartyVpn::Boringtun => {
+            ("--foreground --threads 2 --disable-drop-privileges --verbosity error", &[])
+        }
         ThirdPartyVpn::Gotatun => ("--foreground --disable-drop-privileges", &[]),
         ThirdPartyVpn::WireguardGo
         | ThirdPartyVpn::Nebula

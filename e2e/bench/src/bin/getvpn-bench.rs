@@ -96,11 +96,8 @@ fn run(arguments: &Arguments, shutdown: &Shutdown) -> Result<bool> {
             }),
         }
     }
-    let (rounds, settings) = if arguments.quick {
-        (1, SampleSettings::quick())
-    } else {
-        (3, SampleSettings::full())
-    };
+    let (rounds, settings) =
+        if arguments.quick { (1, SampleSettings::quick()) } else { (3, SampleSettings::full()) };
     let plan = BenchPlan {
         paths,
         loads: if arguments.requests {
@@ -135,11 +132,7 @@ fn run(arguments: &Arguments, shutdown: &Shutdown) -> Result<bool> {
             write(directory, "requests.json", &format!("{json}\n"))?;
         } else {
             write(directory, "latest.json", &format!("{json}\n"))?;
-            write(
-                directory,
-                "throughput.svg",
-                &plot::render_svg(&machine, &rounds),
-            )?;
+            write(directory, "throughput.svg", &plot::render_svg(&machine, &rounds))?;
         }
     }
     Ok(all_installed && rounds.all.iter().all(|round| round.failure.is_none()))
@@ -193,11 +186,7 @@ fn resolve_bin_dir(chosen: Option<&Path>) -> Result<PathBuf> {
     let directory = program::bin_dir(chosen)?;
     for program in ["keyserver", "gm-sidecar"] {
         let file = directory.join(program);
-        ensure!(
-            file.is_file(),
-            "{} does not exist; `cargo xtask bench` builds it",
-            file.display()
-        );
+        ensure!(file.is_file(), "{} does not exist; `cargo xtask bench` builds it", file.display());
     }
     Ok(directory.canonicalize()?)
 }

@@ -256,10 +256,7 @@ async fn run(command: &Command) -> Result<bool> {
             }
             Ok(true)
         }
-        Command::Registrations {
-            load,
-            foreign: external,
-        } => {
+        Command::Registrations { load, foreign: external } => {
             let plan = load.plan()?;
             let report = match external.key_servers(plan.members)? {
                 Some(external) => {
@@ -274,13 +271,7 @@ async fn run(command: &Command) -> Result<bool> {
             print!("{report}");
             Ok(report.is_success())
         }
-        Command::Rekey {
-            load,
-            rekeys,
-            every,
-            batch_size,
-            acknowledgement_timeout,
-        } => {
+        Command::Rekey { load, rekeys, every, batch_size, acknowledgement_timeout } => {
             let mut settings = GroupOptions::default();
             settings.batch_size = batch_size.unwrap_or(settings.batch_size);
             if let Some(milliseconds) = acknowledgement_timeout {

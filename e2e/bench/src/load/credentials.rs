@@ -36,16 +36,12 @@ fn issue_credentials(ca: &Ca, name: &str, anchors: &Arc<TrustAnchors>) -> Result
 
 /// Generates a random pre-shared key for each of `count` members.
 pub fn pre_shared_keys(count: usize) -> Vec<Vec<u8>> {
-    (0..count)
-        .map(|_| runtime::entropy::bytes::<32>().to_vec())
-        .collect()
+    (0..count).map(|_| runtime::entropy::bytes::<32>().to_vec()).collect()
 }
 
 /// Converts pre-shared keys to member credentials.
 pub fn from_pre_shared_keys(keys: &[Vec<u8>]) -> Vec<Credentials> {
-    keys.iter()
-        .map(|key| Credentials::PreSharedKey(Secret::from_slice(key)))
-        .collect()
+    keys.iter().map(|key| Credentials::PreSharedKey(Secret::from_slice(key))).collect()
 }
 
 /// Issues a certificate for each of `count` members, in parallel on all CPUs.
@@ -55,18 +51,15 @@ pub fn certificates(ca: &Ca, count: usize) -> Result<Vec<Credentials>> {
     let chunk_size = count.div_ceil(threads).max(1);
     let issue_chunk = |first: usize| -> Result<Vec<Credentials>> {
         let names = (first..count.min(first + chunk_size)).map(member_name);
-        names
-            .map(|name| issue_credentials(ca, &name, &anchors))
-            .collect()
+        names.map(|name| issue_credentials(ca, &name, &anchors)).collect()
     };
     std::thread::scope(|scope| {
         let start = |first| scope.spawn(move || issue_chunk(first));
         let running: Vec<_> = (0..count).step_by(chunk_size).map(start).collect();
         let mut issued = Vec::with_capacity(count);
         for thread in running {
-            let part = thread
-                .join()
-                .map_err(|_| anyhow!("a certificate generation thread panicked"))?;
+            let part =
+                thread.join().map_err(|_| anyhow!("a certificate generation thread panicked"))?;
             issued.extend(part?);
         }
         Ok(issued)

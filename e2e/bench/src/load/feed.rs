@@ -61,26 +61,17 @@ pub fn run(plan: FeedPlan) -> Result<String> {
     // Observing a member's nftables makes its kernel build a notification for each change. So
     // measure the delay on one half of the members, and the resource usage on the other half.
     let (observed, unobserved) = networks.split_at(networks.len() / 2);
-    let members = unobserved
-        .iter()
-        .map(find_member_pid)
-        .collect::<Result<Vec<_>>>()?;
+    let members = unobserved.iter().map(find_member_pid).collect::<Result<Vec<_>>>()?;
     let baseline = ResourceUsage::from_pids(&members)?;
     let population = cluster
         .with_client(async |client| SimulatedCluster::create(client, plan.namespaces).await)?;
     let agents = agent::start(&cluster, &population)?;
-    let rosters = observed
-        .iter()
-        .map(watch_roster)
-        .collect::<Result<Vec<_>>>()?;
+    let rosters = observed.iter().map(watch_roster).collect::<Result<Vec<_>>>()?;
     let process = |pod| Ok(find_pod_pid(pod, Some("operator"))?.cast_unsigned());
     let pods = cluster.operator_pods()?;
     let operators = pods.iter().map(process).collect::<Result<Vec<_>>>()?;
     let usage = || {
-        let each = operators
-            .chunks(1)
-            .map(ResourceUsage::from_pids)
-            .collect::<Result<Vec<_>>>();
+        let each = operators.chunks(1).map(ResourceUsage::from_pids).collect::<Result<Vec<_>>>();
         anyhow::Ok((ResourceUsage::from_pids(&members)?, each?))
     };
 
@@ -92,10 +83,7 @@ pub fn run(plan: FeedPlan) -> Result<String> {
             tokio::time::sleep_until(due.into()).await;
             let per_phase = plan.rate * POD_DOWNTIME_SECONDS;
             let (phase, offset) = (number / per_phase, number % per_phase);
-            let (pod, running) = (
-                population.pod(phase / 2 * per_phase + offset),
-                phase % 2 == 1,
-            );
+            let (pod, running) = (population.pod(phase / 2 * per_phase + offset), phase % 2 == 1);
             let sent = Instant::now();
             pod.set_running(client, running).await?;
             agents.announce(pod, running)?;
@@ -105,17 +93,12 @@ pub fn run(plan: FeedPlan) -> Result<String> {
         // stops responding.
         let all =
             stream::iter(0..plan.rate * plan.seconds.next_multiple_of(2 * POD_DOWNTIME_SECONDS));
-        all.map(change)
-            .buffer_unordered(PARALLEL_REQUESTS)
-            .try_collect::<Vec<_>>()
-            .await
+        all.map(change).buffer_unordered(PARALLEL_REQUESTS).try_collect::<Vec<_>>().await
     })?;
     let (after, elapsed) = (usage()?, started.elapsed().as_secs_f64());
     let reviews = token_reviews(&cluster)?.saturating_sub(reviews);
-    let mut delays = Cluster::wait_for(
-        "every change to reach every kernel",
-        Duration::from_secs(30),
-        || {
+    let mut delays =
+        Cluster::wait_for("every change to reach every kernel", Duration::from_secs(30), || {
             let all = rosters.iter().flat_map(|roster| {
                 changes.iter().map(|(address, sent)| {
                     lock(roster)
@@ -125,17 +108,14 @@ pub fn run(plan: FeedPlan) -> Result<String> {
                 })
             });
             Ok(all.collect::<Option<Vec<_>>>())
-        },
-    )?;
+        })?;
     delays.sort_unstable();
 
     let cpu = |before: &ResourceUsage, after: &ResourceUsage| {
         (after.cpu_time - before.cpu_time).as_secs_f64() / elapsed
     };
-    let (megabytes, count) = (
-        |usage: &ResourceUsage| usage.rss_bytes as f64 / 1e6,
-        members.len() as f64,
-    );
+    let (megabytes, count) =
+        (|usage: &ResourceUsage| usage.rss_bytes as f64 / 1e6, members.len() as f64);
     let mut report = format!(
         "{} pods, {} agents, {} real members: {} changes in {elapsed:.1} s, {reviews} TokenReviews\n",
         plan.namespaces * PODS_PER_NAMESPACE,
@@ -177,10 +157,7 @@ fn measure_traffic(
     (0..4).try_for_each(|_| send())?;
     let after = ResourceUsage::from_pids(operators)?;
     let cores = (after.cpu_time - before.cpu_time).div_duration_f64(started.elapsed());
-    let (plugin, started) = (
-        e2e::program::bin_dir(None)?.join("kubectl-getvpn"),
-        Instant::now(),
-    );
+    let (plugin, started) = (e2e::program::bin_dir(None)?.join("kubectl-getvpn"), Instant::now());
     let mut command = std::process::Command::new(&plugin);
     command
         .env("KUBECONFIG", cluster.paths.kubeconfig())
@@ -204,10 +181,7 @@ fn start_members(cluster: &Cluster, count: u32) -> Result<Vec<PodNetns>> {
         // Use a node selector instead of `nodeName`: the scheduler waits until the node has the
         // required label, but the kubelet would not wait.
         let pod = pod.replace("nodeName:", "nodeSelector:\n    kubernetes.io/hostname:");
-        if cluster
-            .json(&["-n", REAL_MEMBERS_NAMESPACE, "pod", &name(number)])
-            .is_err()
-        {
+        if cluster.json(&["-n", REAL_MEMBERS_NAMESPACE, "pod", &name(number)]).is_err() {
             Cluster::wait_for("a member pod", TIMEOUT, || {
                 cluster.apply(REAL_MEMBERS_NAMESPACE, &pod).map(Some)
             })?;
@@ -248,10 +222,7 @@ fn watch_roster(network: &PodNetns) -> Result<RosterEvents> {
                 // Match a 4-byte NFTA_DATA_VALUE, which is a roster address. The Service maps have
                 // longer keys and values.
                 if let [8, 0, 1, 0, a, b, c, d] = *attribute {
-                    lock(&shared)
-                        .entry([a, b, c, d].into())
-                        .or_default()
-                        .push(Instant::now());
+                    lock(&shared).entry([a, b, c, d].into()).or_default().push(Instant::now());
                 }
             }
         }
@@ -265,12 +236,10 @@ fn token_reviews(cluster: &Cluster) -> Result<usize> {
     for file in std::fs::read_dir(cluster.paths.machine_dir("control").join("log"))? {
         let file = file?;
         if file.file_name().to_string_lossy().starts_with("audit") {
-            let lines = BufReader::new(std::fs::File::open(file.path())?)
-                .lines()
-                .map_while(Result::ok);
-            count += lines
-                .filter(|it| it.contains("/tokenreviews") && it.contains(&operator))
-                .count();
+            let lines =
+                BufReader::new(std::fs::File::open(file.path())?).lines().map_while(Result::ok);
+            count +=
+                lines.filter(|it| it.contains("/tokenreviews") && it.contains(&operator)).count();
         }
     }
     ensure!(count > 0, "the audit log has no TokenReview");

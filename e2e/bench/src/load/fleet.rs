@@ -78,14 +78,8 @@ impl Fleet {
     /// Creates the members without starting their registration.
     pub async fn new(config: FleetConfig) -> Result<Self> {
         let count = config.credentials.len();
-        ensure!(
-            count <= MAX_MEMBERS,
-            "at most {MAX_MEMBERS} members can be simulated"
-        );
-        ensure!(
-            !config.servers.is_empty(),
-            "at least one key server address is required"
-        );
+        ensure!(count <= MAX_MEMBERS, "at most {MAX_MEMBERS} members can be simulated");
+        ensure!(!config.servers.is_empty(), "at least one key server address is required");
         raise_open_file_limit(count)?;
         let (reports, received) = mpsc::unbounded_channel();
         let shared = FleetContext {
@@ -128,11 +122,7 @@ impl Fleet {
         self.permits.add_permits(self.concurrency);
         while latencies.len() + stats.failures.total() < self.count {
             match self.next_event(started + timeout).await {
-                Some(MemberEvent::Registered {
-                    latency,
-                    sender_ids: assigned,
-                    keys,
-                }) => {
+                Some(MemberEvent::Registered { latency, sender_ids: assigned, keys }) => {
                     latencies.push(latency);
                     key_sets.insert(keys);
                     let duplicates = assigned.into_iter().filter(|id| !sender_ids.insert(*id));

@@ -78,15 +78,9 @@ fn measure_member(groups: u32, rules: usize, routes: u32) -> Result<String> {
         let mut batch_file = tempfile::NamedTempFile::new()?;
         for route in 0..routes {
             let [_, high, middle, low] = route.to_be_bytes();
-            writeln!(
-                batch_file,
-                "route add blackhole 11.{high}.{middle}.{low}/32"
-            )?;
+            writeln!(batch_file, "route add blackhole 11.{high}.{middle}.{low}/32")?;
         }
-        let file = batch_file
-            .path()
-            .to_str()
-            .context("path is not valid UTF-8")?;
+        let file = batch_file.path().to_str().context("path is not valid UTF-8")?;
         rig.run("m-1", &["ip", "-batch", file])?;
         std::thread::sleep(IDLE_DURATION);
         registered = usage()?;
@@ -120,10 +114,7 @@ async fn measure_key_servers(bin_dir: &Path, members: usize, other_groups: u32) 
             bin_dir: bin_dir.to_owned(),
             measure_idle: false,
         },
-        settings: GroupOptions {
-            other_groups,
-            ..GroupOptions::default()
-        },
+        settings: GroupOptions { other_groups, ..GroupOptions::default() },
         rekeys: 1,
         interval: Duration::ZERO,
     };
@@ -135,10 +126,7 @@ async fn measure_key_servers(bin_dir: &Path, members: usize, other_groups: u32) 
     );
     let cost = report.registrations.cost;
     let cost = cost.context("the report has no key server resource usage")?;
-    let rekey = report
-        .rekeys
-        .first()
-        .context("the report has no rekey result")?;
+    let rekey = report.rekeys.first().context("the report has no rekey result")?;
     Ok(format!(
         "| {members} members, {} groups | {:.2} | {} | {} |",
         other_groups + 1,

@@ -151,13 +151,8 @@ impl Member {
             return;
         };
         self.started = runtime::clock::now();
-        let initiator = Initiator::new(
-            config,
-            self.local,
-            self.server,
-            self.started,
-            &mut entropy::fill,
-        );
+        let initiator =
+            Initiator::new(config, self.local, self.server, self.started, &mut entropy::fill);
         self.initiator = Some(initiator);
         loop {
             self.flush(false);
@@ -182,10 +177,7 @@ impl Member {
     fn next_deadline(&self) -> Option<Instant> {
         let initiator = self.initiator.as_ref().and_then(Initiator::poll_timeout);
         let receiver = self.receiver.as_ref().and_then(Receiver::poll_timeout);
-        let timers = initiator
-            .into_iter()
-            .chain(receiver)
-            .map(|(deadline, _)| deadline);
+        let timers = initiator.into_iter().chain(receiver).map(|(deadline, _)| deadline);
         timers.chain(self.retry_at).min()
     }
 
@@ -224,10 +216,8 @@ impl Member {
     fn receive(&mut self, remote: SocketAddr, datagram: &[u8]) {
         let now = runtime::clock::now();
         if let Some(message) = strip_non_esp_marker(self.local, remote, datagram)
-            && let Some(receiver) = self
-                .receiver
-                .as_mut()
-                .filter(|it| it.matches_message_spi(message))
+            && let Some(receiver) =
+                self.receiver.as_mut().filter(|it| it.matches_message_spi(message))
         {
             let received = receiver.handle_rekey(now, message);
             self.handle_rekey(remote, received);

@@ -58,11 +58,7 @@ impl PodKind {
 /// Starts `count` sleeping pods of each kind in turn, and returns a table. A kind that is repeated
 /// repeats only that start.
 pub fn run(kinds: &[PodKind], count: u32) -> Result<String> {
-    let kinds = if kinds.is_empty() {
-        PodKind::value_variants()
-    } else {
-        kinds
-    };
+    let kinds = if kinds.is_empty() { PodKind::value_variants() } else { kinds };
     let cluster = Cluster::connect()?;
     let namespace = Namespace::new(&cluster, "load-pods")?;
     namespace.apply(&group_manifest("sidecar", 1))?;
@@ -85,13 +81,7 @@ spec: { groupRef: { name: sidecar }, placement: Node, podSelector: { matchLabels
     ])?;
     // The default CPU request would not let this many sidecars fit on small nodes.
     let requests = r#"{"spec":{"sidecar":{"resources":{"requests":{"cpu":"10m"}}}}}"#;
-    namespace.kubectl(&[
-        "patch",
-        "groupmember/sidecar",
-        "--type=merge",
-        "-p",
-        requests,
-    ])?;
+    namespace.kubectl(&["patch", "groupmember/sidecar", "--type=merge", "-p", requests])?;
     namespace.wait_for_group_ready("sidecar", TIMEOUT)?;
     let baseline = measure_cpu()?;
     let mut table =
@@ -107,18 +97,13 @@ spec: { groupRef: { name: sidecar }, placement: Node, podSelector: { matchLabels
         let single = single.map_or_else(String::new, |seconds| format!("{seconds:.1}"));
         let all = start_pods(&namespace, kind, SINGLE_STARTS..SINGLE_STARTS + count)?;
         let idle = match is_first {
-            true => format!(
-                "{:.2}",
-                (measure_cpu()? - baseline) / f64::from(SINGLE_STARTS + count)
-            ),
+            true => {
+                format!("{:.2}", (measure_cpu()? - baseline) / f64::from(SINGLE_STARTS + count))
+            }
             false => String::new(),
         };
-        let events = cluster.items(&[
-            "-n",
-            &namespace.name,
-            "events",
-            "--field-selector=type=Warning",
-        ])?;
+        let events =
+            cluster.items(&["-n", &namespace.name, "events", "--field-selector=type=Warning"])?;
         let reasons = BTreeSet::from_iter(events.iter().filter_map(|it| it["reason"].as_str()));
         writeln!(
             table,
@@ -153,11 +138,7 @@ fn start_pods(namespace: &Namespace<'_>, kind: PodKind, numbers: Range<u32>) -> 
 fn measure_cpu() -> Result<f64> {
     let busy_milliseconds = || -> Result<f64> {
         let text = std::fs::read_to_string("/proc/stat")?;
-        let ticks = text
-            .split_whitespace()
-            .skip(1)
-            .take(7)
-            .map(str::parse::<f64>);
+        let ticks = text.split_whitespace().skip(1).take(7).map(str::parse::<f64>);
         let ticks = ticks.collect::<Result<Vec<_>, _>>()?;
         // Subtract the columns `idle` and `iowait`. A tick is 10 ms.
         Ok((ticks.iter().sum::<f64>() - ticks[3] - ticks[4]) * 10.0)

@@ -31,10 +31,6 @@ impl PortReservations {
                 return Ok(port);
             }
         }
-        bail!(
-            "every port from {} to {} is taken",
-            PORT_RANGE.start,
-            PORT_RANGE.end
-        )
+        bail!("every port from {} to {} is taken", PORT_RANGE.start, PORT_RANGE.end)
     }
 }

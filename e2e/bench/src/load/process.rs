@@ -45,9 +45,7 @@ impl ResourceUsage {
 
 /// Parses a field of `/proc/PID/status` and converts it from KiB to bytes.
 fn parse_bytes(status: &str, field: &str) -> Option<u64> {
-    let line = status
-        .lines()
-        .find_map(|line| line.strip_prefix(field)?.strip_prefix(':'))?;
+    let line = status.lines().find_map(|line| line.strip_prefix(field)?.strip_prefix(':'))?;
     let kibibytes: u64 = line.trim().strip_suffix(" kB")?.parse().ok()?;
     Some(kibibytes * 1024)
 }

@@ -73,10 +73,7 @@ pub async fn run(plan: &Plan, mut on_rekey: impl FnMut(usize, &RekeyResult)) -> 
     }
     fleet.abort().await;
     registrations.warnings = servers.logged_warnings();
-    Ok(Report {
-        registrations,
-        rekeys,
-    })
+    Ok(Report { registrations, rekeys })
 }
 
 async fn measure_rekey(
@@ -159,9 +156,7 @@ impl RekeyResult {
     pub fn ack_percentile(&self, per_mille: usize) -> Option<Duration> {
         let required = self.recipients.saturating_mul(per_mille).div_ceil(1000);
         let mut samples = self.ack_samples.iter();
-        samples
-            .find(|(_, acknowledged)| *acknowledged >= required)
-            .map(|(at, _)| *at)
+        samples.find(|(_, acknowledged)| *acknowledged >= required).map(|(at, _)| *at)
     }
 
     /// Returns the number of members from which the primary received no acknowledgement.
@@ -171,9 +166,7 @@ impl RekeyResult {
     }
 
     fn member_percentile(&self, per_mille: usize) -> Option<Duration> {
-        self.members
-            .latencies
-            .percentile_of_total(per_mille, self.recipients)
+        self.members.latencies.percentile_of_total(per_mille, self.recipients)
     }
 }
 

@@ -72,9 +72,7 @@ fn compare_throughput(application: &Application<'_>, has_service: bool) -> Resul
     let start_pair = |kind| -> Result<_> {
         let server = TestPod::start(&application.web, kind, NODES[1], "iperf3 -s")?;
         if has_service {
-            application
-                .web
-                .kubectl(&["expose", "pod", &server.name, "--port=5201"])?;
+            application.web.kubectl(&["expose", "pod", &server.name, "--port=5201"])?;
         }
         let client = TestPod::start(&application.web, kind, NODES[0], "true")?;
         Ok((client, server))
@@ -97,9 +95,7 @@ fn compare_throughput(application: &Application<'_>, has_service: bool) -> Resul
         }
         println!("  one set of pods: ratio {:.3}", totals[0] / totals[1]);
         for (_, server) in pairs.iter().filter(|_| has_service) {
-            application
-                .web
-                .kubectl(&["delete", "service", &server.name])?;
+            application.web.kubectl(&["delete", "service", &server.name])?;
         }
     }
     let [members, cidr] = rates.map(|rates| median(&rates).unwrap_or(f64::NAN));

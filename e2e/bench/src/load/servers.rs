@@ -103,13 +103,7 @@ impl KeyServerCluster {
         let mut ports = PortReservations::default();
         let servers = assign_addresses(count, &mut ports)?;
         let client = write_config_files(directory.path(), &servers, trust, &mut ports)?;
-        let mut running = Self {
-            processes: Vec::new(),
-            servers,
-            client,
-            _ports: ports,
-            directory,
-        };
+        let mut running = Self { processes: Vec::new(), servers, client, _ports: ports, directory };
         running.spawn(&binary)?;
         running.create_groups(settings).await?;
         Ok(running)
@@ -132,10 +126,7 @@ impl KeyServerCluster {
             if let Some(address) = status.primary_admin_address {
                 return Ok(self.client.clone().with_addresses(vec![address]));
             }
-            ensure!(
-                runtime::clock::now() < deadline,
-                "timed out waiting for a primary"
-            );
+            ensure!(runtime::clock::now() < deadline, "timed out waiting for a primary");
             tokio::time::sleep(POLL_INTERVAL).await;
         }
     }
@@ -145,9 +136,7 @@ impl KeyServerCluster {
         let mut found = Vec::new();
         for server in &self.servers {
             let log = std::fs::read_to_string(self.log_path(&server.name)).unwrap_or_default();
-            let lines = log
-                .lines()
-                .filter(|line| line.contains("WARN") || line.contains("ERROR"));
+            let lines = log.lines().filter(|line| line.contains("WARN") || line.contains("ERROR"));
             found.extend(lines.map(|line| format!("{}: {line}", server.name)));
         }
         found
@@ -209,10 +198,7 @@ impl KeyServerCluster {
     /// Returns whether every key server has a quorum and knows the primary.
     async fn all_know_primary(&self) -> bool {
         for server in &self.servers {
-            let client = self
-                .client
-                .clone()
-                .with_addresses(vec![server.admin.to_string()]);
+            let client = self.client.clone().with_addresses(vec![server.admin.to_string()]);
             let knows_primary = client.status().await.is_ok_and(|status| {
                 status.role != ServerRole::NoQuorum && status.primary_admin_address.is_some()
             });
@@ -250,10 +236,7 @@ impl KeyServerCluster {
     /// Returns whether every key server has the keys of `group`.
     async fn all_have_keys(&self, group: &str) -> bool {
         for server in &self.servers {
-            let client = self
-                .client
-                .clone()
-                .with_addresses(vec![server.admin.to_string()]);
+            let client = self.client.clone().with_addresses(vec![server.admin.to_string()]);
             let has_keys = client
                 .group(group)
                 .await
@@ -310,9 +293,7 @@ fn write_config_files(
     }
     for (index, server) in servers.iter().enumerate() {
         let name = &server.name;
-        std::fs::DirBuilder::new()
-            .mode(0o700)
-            .create(directory.join(format!("data-{name}")))?;
+        std::fs::DirBuilder::new().mode(0o700).create(directory.join(format!("data-{name}")))?;
         issue(&tls, directory, name)?;
         let identity = format!("{name}.keyserver.getvpn");
         let mut authentication = Authentication::default();
@@ -363,13 +344,8 @@ fn write_config_files(
     }
     let files = issue(&tls, directory, "administrator")?;
     let addresses = servers.iter().map(|it| it.admin.to_string()).collect();
-    let client = Client::new(
-        addresses,
-        Arc::new(runtime::tls::build_client_config(&files)?),
-    );
-    Ok(client
-        .with_timeout(READY_TIMEOUT)
-        .with_connect_timeout(READY_TIMEOUT))
+    let client = Client::new(addresses, Arc::new(runtime::tls::build_client_config(&files)?));
+    Ok(client.with_timeout(READY_TIMEOUT).with_connect_timeout(READY_TIMEOUT))
 }
 
 fn issue(tls: &Ca, directory: &Path, name: &str) -> Result<TlsFiles> {

@@ -86,10 +86,7 @@ impl fmt::Display for Failures {
 
 /// Formats a duration in milliseconds, or a dash for `None`.
 pub fn format_millis(time: Option<Duration>) -> String {
-    time.map_or_else(
-        || "–".to_owned(),
-        |time| format!("{:.1} ms", time.as_secs_f64() * 1e3),
-    )
+    time.map_or_else(|| "–".to_owned(), |time| format!("{:.1} ms", time.as_secs_f64() * 1e3))
 }
 
 /// Returns the rate of `count` events over `time` in events per second, or zero if `time` is zero.
@@ -106,12 +103,7 @@ mod tests {
     use super::*;
 
     fn times(milliseconds: impl IntoIterator<Item = u64>) -> Latencies {
-        Latencies::new(
-            milliseconds
-                .into_iter()
-                .map(Duration::from_millis)
-                .collect(),
-        )
+        Latencies::new(milliseconds.into_iter().map(Duration::from_millis).collect())
     }
 
     #[test]
@@ -128,14 +120,8 @@ mod tests {
     #[test]
     fn percentile_of_total_is_none_if_too_few_completed() {
         let nine_of_ten = times(1..=9);
-        assert_eq!(
-            nine_of_ten.percentile_of_total(500, 10),
-            Some(Duration::from_millis(5))
-        );
-        assert_eq!(
-            nine_of_ten.percentile_of_total(900, 10),
-            Some(Duration::from_millis(9))
-        );
+        assert_eq!(nine_of_ten.percentile_of_total(500, 10), Some(Duration::from_millis(5)));
+        assert_eq!(nine_of_ten.percentile_of_total(900, 10), Some(Duration::from_millis(9)));
         assert_eq!(nine_of_ten.percentile_of_total(999, 10), None);
     }
 
@@ -154,10 +140,7 @@ mod tests {
     fn computes_rates_and_formats_milliseconds() {
         assert!((per_second(500, Duration::from_millis(250)) - 2000.0).abs() < 1e-9);
         assert!(per_second(5, Duration::ZERO).abs() < f64::EPSILON);
-        assert_eq!(
-            format_millis(Some(Duration::from_micros(1250))),
-            "1.2 ms".to_owned()
-        );
+        assert_eq!(format_millis(Some(Duration::from_micros(1250))), "1.2 ms".to_owned());
         assert_eq!(format_millis(None), "–");
     }
 }

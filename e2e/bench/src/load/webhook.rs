@@ -21,21 +21,12 @@ pub fn run() -> Result<String> {
     let pod = member_pod("chosen", "wan", NODES[0], &["sleep", "1"], "");
     for _ in 0..PODS {
         cluster.kubectl_with_input(
-            &[
-                "-n",
-                &namespace.name,
-                "create",
-                "--dry-run=server",
-                "-f",
-                "-",
-            ],
+            &["-n", &namespace.name, "create", "--dry-run=server", "-f", "-"],
             &pod,
         )?;
     }
     let after = read_histogram()?;
     let [count, seconds, fast] = [0, 1, 2].map(|index| after[index] - before[index]);
     let mean = 1000.0 * seconds / count;
-    Ok(format!(
-        "{count} reviews: mean {mean:.1} ms, {fast} within 25.6 ms\n"
-    ))
+    Ok(format!("{count} reviews: mean {mean:.1} ms, {fast} within 25.6 ms\n"))
 }

@@ -29,10 +29,7 @@ use crate::Context;
 use crate::manifests::{self, GROUP, SYSTEM, injection_template, parse};
 use crate::stream::{self, Link, Publication, Subscription};
 
-const GROUP_KEY: GroupKey<'static> = GroupKey {
-    namespace: SYSTEM,
-    name: GROUP,
-};
+const GROUP_KEY: GroupKey<'static> = GroupKey { namespace: SYSTEM, name: GROUP };
 
 pub(crate) struct Leader {
     pub(crate) replica: usize,
@@ -80,8 +77,7 @@ impl Leader {
         let (subscription, publication) = stream::open(Some(link), cx.now);
         let id = cx.new_id();
         let is_agent = matches!(subscriber, Subscriber::Agent { .. });
-        self.feeds
-            .subscribe(id, GROUP_KEY.to_string(), subscriber, is_agent, cx.now);
+        self.feeds.subscribe(id, GROUP_KEY.to_string(), subscriber, is_agent, cx.now);
         self.streams.insert(id, publication);
         subscription
     }
@@ -107,11 +103,9 @@ impl Leader {
         });
         for output in self.feeds.poll(index, cx.clock()) {
             match output {
-                Output::Send(id, line) => self
-                    .streams
-                    .get(&id)
-                    .into_iter()
-                    .for_each(|stream| stream.send(line.clone())),
+                Output::Send(id, line) => {
+                    self.streams.get(&id).into_iter().for_each(|stream| stream.send(line.clone()))
+                }
                 Output::Close(id) => drop(self.streams.remove(&id)),
                 Output::FlowsChanged(uid) => index.record_activity(&uid),
                 Output::Counted(counted) => {
@@ -137,28 +131,20 @@ impl Leader {
                 "identity": "", "registrationId": "", "address": "192.0.2.1:848", "keyServer": "", "senderIds": [],
                 "registeredUnixMs": 0, "missedRekeys": 0, "acknowledges": false,
             });
-            self.registered = identities
-                .into_iter()
-                .map(|identity| (identity, parse(row.clone())))
-                .collect();
+            self.registered =
+                identities.into_iter().map(|identity| (identity, parse(row.clone()))).collect();
             self.member_passes.clear();
         }
         let Some(seen) = &replica.group else { return };
-        let Some(mut group) = cx
-            .api
-            .group()
-            .filter(|group| group.metadata.uid == seen.metadata.uid)
-            .cloned()
+        let Some(mut group) =
+            cx.api.group().filter(|group| group.metadata.uid == seen.metadata.uid).cloned()
         else {
             return;
         };
         let view = replica.index.view(cx.clock());
         if seen.metadata.deletion_timestamp.is_some()
             && describe_waiting_deletion(&view, seen).is_none()
-            && replica
-                .members
-                .keys()
-                .all(|namespace| has_caught_up(&view, namespace, cx))
+            && replica.members.keys().all(|namespace| has_caught_up(&view, namespace, cx))
         {
             cx.record("a deleted group goes", "");
             return cx.api.delete(ObjectKind::Group, SYSTEM, GROUP);
@@ -208,10 +194,7 @@ impl Leader {
             peers: &[],
         };
         let (status, mut delay) = if member.spec.host.is_some() {
-            (
-                Some(plan_host(&view, &inputs, &mut self.ledgers)),
-                Duration::from_secs(15),
-            )
+            (Some(plan_host(&view, &inputs, &mut self.ledgers)), Duration::from_secs(15))
         } else {
             let plan = plan_member(&view, &inputs, &mut self.ledgers);
             let current = cx.api.group_member(&namespace);
@@ -236,10 +219,7 @@ impl Leader {
         if let Some(status) = status {
             if status.migration.as_ref() != member.migration()
                 || status.leaving != member.leaving()
-                || status
-                    .migration
-                    .iter()
-                    .any(|migration| migration.from.is_some())
+                || status.migration.iter().any(|migration| migration.from.is_some())
             {
                 delay = Duration::from_secs(1);
             }
@@ -248,10 +228,8 @@ impl Leader {
                 .group_member(&namespace)
                 .filter(|current| current.metadata.resource_version == version);
             if current.is_some() && member.status.as_ref() != Some(&status) {
-                if let Some(new) = status
-                    .migration
-                    .as_ref()
-                    .filter(|new| Some(*new) != member.migration())
+                if let Some(new) =
+                    status.migration.as_ref().filter(|new| Some(*new) != member.migration())
                 {
                     cx.trace(format_args!(
                         "{namespace} is at {:?} from {:?}: {:?} {:?}",
@@ -269,20 +247,12 @@ impl Leader {
         }
         self.member_passes.insert(
             namespace,
-            Pass {
-                version,
-                reads: view.into_reads(),
-                requeue_at: cx.now + delay,
-            },
+            Pass { version, reads: view.into_reads(), requeue_at: cx.now + delay },
         );
     }
 
     pub(super) fn update_pods(&mut self, namespace: &'static str, index: &Index, cx: &mut Context) {
-        if self
-            .pod_passes
-            .get(namespace)
-            .is_some_and(|pass| !pass.is_due(index, cx.now))
-        {
+        if self.pod_passes.get(namespace).is_some_and(|pass| !pass.is_due(index, cx.now)) {
             return;
         }
         let view = index.view(cx.clock());
@@ -307,26 +277,15 @@ impl Leader {
         }
         self.pod_passes.insert(
             namespace,
-            Pass {
-                version: None,
-                reads: view.into_reads(),
-                requeue_at: cx.now + delay,
-            },
+            Pass { version: None, reads: view.into_reads(), requeue_at: cx.now + delay },
         );
     }
 }
 
 pub(super) fn update_companions(namespace: &str, index: &Index, cx: &mut Context) {
-    let operator = OperatorPods {
-        namespace: SYSTEM,
-        port: 10251,
-    };
+    let operator = OperatorPods { namespace: SYSTEM, port: 10251 };
     let plan = plan_companions(&index.view(cx.clock()), namespace, operator);
-    for (companion, _) in plan
-        .desired
-        .into_iter()
-        .filter(|(_, existing)| existing.is_none())
-    {
+    for (companion, _) in plan.desired.into_iter().filter(|(_, existing)| existing.is_none()) {
         cx.api.put(Object::NetworkPolicy(Box::new(companion)));
     }
     for name in plan.obsolete.into_iter().filter_map(|policy| policy.name) {
@@ -336,10 +295,7 @@ pub(super) fn update_companions(namespace: &str, index: &Index, cx: &mut Context
 
 fn has_caught_up(view: &View<'_>, namespace: &str, cx: &Context) -> bool {
     let running = cx.api.pods(namespace).filter(|pod| !is_finished(pod));
-    has_observed(
-        view,
-        &Vec::from_iter(running.map(|pod| pod.metadata.clone())),
-    )
+    has_observed(view, &Vec::from_iter(running.map(|pod| pod.metadata.clone())))
 }
 
 /// Returns whether the finalizer had to change. The change fails if `member` is outdated.
@@ -357,9 +313,7 @@ fn update_finalizer(member: &GroupMember, cx: &mut Context) -> bool {
         member.metadata.finalizers = is_needed.then(|| vec![UNPROTECT_FINALIZER.to_owned()]);
         match is_needed || member.metadata.deletion_timestamp.is_none() {
             true => cx.api.put(Object::Member(Box::new(member))),
-            false => cx
-                .api
-                .delete(ObjectKind::Member, &namespace, manifests::GROUP_MEMBER),
+            false => cx.api.delete(ObjectKind::Member, &namespace, manifests::GROUP_MEMBER),
         }
     }
     must_change

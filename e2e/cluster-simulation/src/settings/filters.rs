@@ -26,9 +26,7 @@ impl World {
             let (key, value) = CREATED_BY_LABEL;
             member.metadata.labels = Some([(key.to_owned(), value.to_owned())].into());
         });
-        self.edit_spec(GroupMember, |spec| {
-            spec["networkPolicies"] = json!("Enforce")
-        });
+        self.edit_spec(GroupMember, |spec| spec["networkPolicies"] = json!("Enforce"));
         self.cx.api.put(Object::NetworkPolicy(parse(json!({
             "metadata": { "namespace": namespace, "name": POLICY, "uid": POLICY },
             "spec": { "podSelector": {}, "policyTypes": ["Ingress"], "ingress": [{ "ports": [{ "port": PORT }] }] },
@@ -51,10 +49,8 @@ impl World {
             let member = self.cx.api.group_member(namespace).expect("a GroupMember");
             let enforces = member.spec.network_policies == NetworkPolicyMode::Enforce;
             // A user who gives up the only filter that has ever worked has asked for none.
-            let is_about_announcements = FIRST_SWITCHES
-                .get(switch)
-                .copied()
-                .unwrap_or(self.cx.rng.bool());
+            let is_about_announcements =
+                FIRST_SWITCHES.get(switch).copied().unwrap_or(self.cx.rng.bool());
             if is_about_announcements && (enforces || !announces || step == Some(Enforced)) {
                 let event = match (announces, enforces) {
                     (false, _) => "announcements are turned on",
@@ -66,10 +62,7 @@ impl World {
                 self.edit_spec(GetVpnGroup, |spec| spec["flowAnnouncements"] = json!(value));
             } else if announces || !enforces {
                 let mode = if enforces { "Ignore" } else { "Enforce" };
-                self.cx.record(
-                    "networkPolicies changes",
-                    format_args!("to {mode} at {step:?}"),
-                );
+                self.cx.record("networkPolicies changes", format_args!("to {mode} at {step:?}"));
                 self.edit_spec(GroupMember, |spec| spec["networkPolicies"] = json!(mode));
             }
             let seconds = self.cx.rng.choice([2, 5, 15, 50]).expect("a duration");
@@ -81,9 +74,7 @@ impl World {
             }
         }
 
-        self.edit_spec(GroupMember, |spec| {
-            spec["networkPolicies"] = json!("Enforce")
-        });
+        self.edit_spec(GroupMember, |spec| spec["networkPolicies"] = json!("Enforce"));
         self.edit_spec(GetVpnGroup, |spec| spec["flowAnnouncements"] = json!(null));
         self.probe_until(Nothing, |world| {
             let mut pods = world.list_running().into_iter();
@@ -96,10 +87,7 @@ impl World {
     fn passes_esp(&self) -> bool {
         let namespace = self.namespaces[CHANGED].name;
         let companion = format!("getvpn-{POLICY}");
-        self.cx
-            .api
-            .get(ObjectKind::NetworkPolicy, namespace, &companion)
-            .is_some()
+        self.cx.api.get(ObjectKind::NetworkPolicy, namespace, &companion).is_some()
     }
 
     /// Says what is wrong with the encrypted flows between two members.

@@ -78,8 +78,7 @@ fn main() -> ExitCode {
 }
 
 fn parse_arg<Number: std::str::FromStr>(text: &str) -> io::Result<Number> {
-    text.parse()
-        .map_err(|_| io::Error::other(format!("`{text}` is malformed or out of range")))
+    text.parse().map_err(|_| io::Error::other(format!("`{text}` is malformed or out of range")))
 }
 
 fn resolve_socket_addr(host_port: &str) -> io::Result<SocketAddr> {
@@ -93,10 +92,8 @@ fn parse_sequence_number(datagram: &[u8]) -> Option<u64> {
 }
 
 fn resolve(name: &str) -> io::Result<Value> {
-    let mut addresses: Vec<String> = (name, 0)
-        .to_socket_addrs()?
-        .map(|address| address.ip().to_string())
-        .collect();
+    let mut addresses: Vec<String> =
+        (name, 0).to_socket_addrs()?.map(|address| address.ip().to_string()).collect();
     addresses.sort();
     addresses.dedup();
     Ok(json!({"name": name, "addresses": addresses}))
@@ -156,11 +153,7 @@ fn udp_stream(destination: &str, rate: &str, seconds: &str, size: &str) -> io::R
     let (rate, seconds, size): (u32, f64, usize) =
         (parse_arg(rate)?, parse_arg(seconds)?, parse_arg(size)?);
     let destination = resolve_socket_addr(destination)?;
-    let any = if destination.is_ipv4() {
-        "0.0.0.0:0"
-    } else {
-        "[::]:0"
-    };
+    let any = if destination.is_ipv4() { "0.0.0.0:0" } else { "[::]:0" };
     let socket = UdpSocket::bind(any)?;
     socket.connect(destination)?;
     socket.set_read_timeout(Some(Duration::from_millis(100)))?;
@@ -186,9 +179,7 @@ fn udp_stream(destination: &str, rate: &str, seconds: &str, size: &str) -> io::R
             let _ = socket.send(&datagram);
         }
         finished_at.get_or_init(Instant::now);
-        receiving
-            .join()
-            .map_err(|_| io::Error::other("the receiver panicked"))
+        receiving.join().map_err(|_| io::Error::other("the receiver panicked"))
     })?;
     let total = total.into_inner();
     Ok(json!({

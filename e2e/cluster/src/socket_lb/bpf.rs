@@ -62,17 +62,9 @@ fn assemble(translations: &[Translation]) -> Result<Vec<u64>> {
             (USER_PORT, address.port().to_be().into()),
         ]
     };
-    let allow = [
-        instruction(MOV32_IMM, 0, 0, 0, 1),
-        instruction(EXIT, 0, 0, 0, 0),
-    ];
+    let allow = [instruction(MOV32_IMM, 0, 0, 0, 1), instruction(EXIT, 0, 0, 0, 0)];
     let mut program = vec![instruction(MOV64_REG, CONTEXT, 1, 0, 0)];
-    for Translation {
-        protocol,
-        service,
-        endpoints,
-    } in translations
-    {
+    for Translation { protocol, service, endpoints } in translations {
         let mut block = vec![
             instruction(CALL, 0, 0, 0, BPF_FUNC_GET_PRANDOM_U32),
             instruction(MOD32_IMM, 0, 0, 0, endpoints.len().max(1).try_into()?),
@@ -124,11 +116,8 @@ pub(super) fn load(translations: &[Translation]) -> Result<OwnedFd> {
 /// Atomically replaces the program of `cgroup`.
 pub(super) fn attach(program: &OwnedFd, cgroup: &Path) -> Result<()> {
     let cgroup = File::open(cgroup)?;
-    let attributes = [
-        cgroup.as_raw_fd(),
-        program.as_raw_fd(),
-        BPF_CGROUP_INET4_CONNECT.cast_signed(),
-    ];
+    let attributes =
+        [cgroup.as_raw_fd(), program.as_raw_fd(), BPF_CGROUP_INET4_CONNECT.cast_signed()];
     bpf(BPF_PROG_ATTACH, &attributes).context("cannot attach the BPF program")?;
     Ok(())
 }
@@ -137,12 +126,7 @@ fn bpf<T>(command: u32, attributes: &T) -> Result<i32> {
     // SAFETY: The pointer and size describe `attributes`. With attributes this short, both commands
     // only read memory.
     match unsafe {
-        libc::syscall(
-            libc::SYS_bpf,
-            command,
-            std::ptr::from_ref(attributes),
-            size_of::<T>(),
-        )
+        libc::syscall(libc::SYS_bpf, command, std::ptr::from_ref(attributes), size_of::<T>())
     } {
         ..0 => Err(io::Error::last_os_error().into()),
         result => Ok(result.try_into()?),

@@ -13,17 +13,11 @@ impl World {
     /// Recovers from a lost majority, and applies the policies and evictions that key servers lack.
     pub(super) fn administer(&mut self) {
         self.recover_lost_majority();
-        let Some(leader) = self
-            .acting_leader()
-            .filter(|_| self.admin_requests.is_empty())
-        else {
+        let Some(leader) = self.acting_leader().filter(|_| self.admin_requests.is_empty()) else {
             return;
         };
         let core = &self.servers[leader].core;
-        let missing = self
-            .policies
-            .iter()
-            .filter(|it| core.policy(&it.name) != Some(it));
+        let missing = self.policies.iter().filter(|it| core.policy(&it.name) != Some(it));
         let has_lost_evictions =
             !self.checker.lost_evictions.is_empty() && !self.recorded_evictions().is_empty();
         let missing = missing.filter_map(|policy| {
@@ -41,11 +35,7 @@ impl World {
         for site in self.checker.lost_evictions.clone() {
             // A key server that still knows of the eviction must reapply it by itself.
             let member = self.sites[site].identity();
-            if !self
-                .servers
-                .iter()
-                .any(|server| has_evicted(server, &member))
-            {
+            if !self.servers.iter().any(|server| has_evicted(server, &member)) {
                 self.send_admin_request(AdminRequest::Evict {
                     group: GROUP_NAME.to_owned(),
                     member,
@@ -68,22 +58,15 @@ impl World {
         };
         let now = self.servers[leader].local_time(self.now);
         let accepted =
-            self.servers[leader]
-                .core
-                .handle_admin_request(now, request.clone(), &mut self.entropy);
-        accepted
-            .map(|id| self.admin_requests.insert((leader, id), request))
-            .is_ok()
+            self.servers[leader].core.handle_admin_request(now, request.clone(), &mut self.entropy);
+        accepted.map(|id| self.admin_requests.insert((leader, id), request)).is_ok()
     }
 
     pub(super) fn check_admin_responses(&mut self, number: usize) -> Result<(), CheckFailure> {
         let mut confirmed = Vec::new();
         while let Some((id, response)) = self.servers[number].core.poll_admin_response() {
-            confirmed.extend(
-                self.admin_requests
-                    .remove(&(number, id))
-                    .filter(|_| response.is_ok()),
-            );
+            confirmed
+                .extend(self.admin_requests.remove(&(number, id)).filter(|_| response.is_ok()));
         }
         if self.bug == Some(InjectedBug::EarlyResponse) {
             confirmed.extend(
@@ -115,9 +98,5 @@ impl World {
 }
 
 fn has_evicted(server: &Server, member: &str) -> bool {
-    server
-        .core
-        .evictions()
-        .iter()
-        .any(|eviction| eviction.identity.matches_name(member))
+    server.core.evictions().iter().any(|eviction| eviction.identity.matches_name(member))
 }

@@ -12,10 +12,7 @@ use crate::injected_bug::InjectedBug;
 impl World {
     /// Activates the injected bug, if any, once the activation delay has passed.
     pub(super) fn inject_bug(&mut self) -> Result<(), CheckFailure> {
-        let Some(bug) = self
-            .bug
-            .filter(|_| self.now >= self.start + BUG_ACTIVATION_DELAY)
-        else {
+        let Some(bug) = self.bug.filter(|_| self.now >= self.start + BUG_ACTIVATION_DELAY) else {
             return Ok(());
         };
         match bug {
@@ -47,8 +44,7 @@ impl World {
                         let plane = self.sites[*other].member.build_data_plane();
                         self.sites[*target].install_plane(&plane);
                         let incarnation = self.sites[*target].incarnation;
-                        self.checker
-                            .check_installed_keys(*target, incarnation, &plane)?;
+                        self.checker.check_installed_keys(*target, incarnation, &plane)?;
                     }
                 }
             }
@@ -113,7 +109,6 @@ impl World {
             .associations
             .retain(|association| self.checker.is_key_after_eviction(evicted, association));
         let incarnation = self.sites[evicted].incarnation;
-        self.checker
-            .check_installed_keys(evicted, incarnation, &plane)
+        self.checker.check_installed_keys(evicted, incarnation, &plane)
     }
 }

@@ -23,9 +23,7 @@ const RECOVERY_TIMEOUT: Duration = Duration::from_secs(20);
 impl World {
     pub(crate) fn run_event(seed: u64, event: Disruption) -> Result<Duration, Violation> {
         let mut world = Self::without_faults(seed, None, 3, 5);
-        world
-            .event_scenario(event)
-            .map_err(|it| world.violation(it))
+        world.event_scenario(event).map_err(|it| world.violation(it))
     }
 
     fn event_scenario(&mut self, event: Disruption) -> Result<Duration, CheckFailure> {
@@ -34,10 +32,7 @@ impl World {
         self.run_until(self.now + WARM_UP_DURATION)?;
         self.wait_for_convergence(RECOVERY_TIMEOUT, Duration::from_millis(500))?;
         let started = match event {
-            Disruption::Suspend {
-                duration,
-                corrected,
-            } => {
+            Disruption::Suspend { duration, corrected } => {
                 self.inject_fault(Fault::Suspend(duration, corrected));
                 self.run_until(self.now + duration + Duration::from_secs(5))?;
                 let started = self.now;

@@ -78,14 +78,9 @@ impl World {
                         self.set_healthy(number, false);
                     }
                     let site = &mut self.sites[number];
-                    let usage = SaUsage {
-                        packets: 1,
-                        bytes: LIFETIME_KILOBYTES * 990,
-                    };
+                    let usage = SaUsage { packets: 1, bytes: LIFETIME_KILOBYTES * 990 };
                     let used = Vec::from_iter(
-                        site.sealing_spis(self.now)
-                            .into_iter()
-                            .map(|spi| (Spi(spi), usage)),
+                        site.sealing_spis(self.now).into_iter().map(|spi| (Spi(spi), usage)),
                     );
                     let now = site.clock.local_time(self.now);
                     site.member.memberships_mut()[0].check_volume_limits(now, &used);
@@ -147,10 +142,7 @@ impl World {
             }
             Fault::Evict(number) => {
                 let member = self.sites[number].identity();
-                let request = AdminRequest::Evict {
-                    group: GROUP_NAME.to_owned(),
-                    member,
-                };
+                let request = AdminRequest::Evict { group: GROUP_NAME.to_owned(), member };
                 // Keep at least two members in the group, so that they can exchange traffic.
                 if self.evicted.len() + 3 <= self.sites.len()
                     && !self.evicted.contains(&number)
@@ -165,17 +157,14 @@ impl World {
     /// Restarts a key server from its disk. It loses its leadership and learns the current leader.
     pub(super) fn restart(&mut self, number: usize) {
         self.servers[number].restart(self.now, &mut self.entropy);
-        self.admin_requests
-            .retain(|(server, _), _| *server != number);
+        self.admin_requests.retain(|(server, _), _| *server != number);
         let diverged = self.consensus.replicas[number].diverged;
         let role = match self.consensus.leader.filter(|_| !diverged) {
             Some(leader) if leader == number => {
                 self.consensus.leader = None;
                 Role::NoQuorum
             }
-            Some(leader) => Role::Secondary {
-                primary: Some(format!("ks-{leader}")),
-            },
+            Some(leader) => Role::Secondary { primary: Some(format!("ks-{leader}")) },
             None => Role::NoQuorum,
         };
         self.servers[number].set_role(

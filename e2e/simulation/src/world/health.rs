@@ -40,8 +40,7 @@ pub(super) struct PrimaryKeys {
 impl PrimaryKeys {
     /// Returns whether some SA has no key for a packet that is sent now.
     fn is_exhausted(&self, now: Instant) -> bool {
-        self.exhausted_at
-            .is_none_or(|at| at <= now + 3 * PACKET_DELIVERY_TIMEOUT)
+        self.exhausted_at.is_none_or(|at| at <= now + 3 * PACKET_DELIVERY_TIMEOUT)
     }
 }
 
@@ -51,13 +50,10 @@ impl World {
         let (server, mut keys) = (&self.servers[server], PrimaryKeys::default());
         let time = server.core.cluster_time(server.local_time(self.now));
         let groups = server.core.state().groups().iter();
-        keys.pseudotimes = groups
-            .map(|(id, group)| (*id, group.pseudotime_ms(time), self.now))
-            .collect();
+        keys.pseudotimes =
+            groups.map(|(id, group)| (*id, group.pseudotime_ms(time), self.now)).collect();
         for policy in &self.policies {
-            let Some(status) = server
-                .core
-                .group_status(server.local_time(self.now), &policy.name)
+            let Some(status) = server.core.group_status(server.local_time(self.now), &policy.name)
             else {
                 continue;
             };
@@ -68,19 +64,16 @@ impl World {
                     it.security_association == *name && it.state == TrafficKeyState::Current
                 })
             };
-            let mut staged = status
-                .traffic_keys
-                .iter()
-                .filter(|it| it.state == TrafficKeyState::Staged);
+            let mut staged =
+                status.traffic_keys.iter().filter(|it| it.state == TrafficKeyState::Staged);
             keys.await_activation |= staged.any(|it| !has_current(&it.security_association));
             for key in &status.traffic_keys {
                 let spi = u32::from_str_radix(&key.spi, 16).ok();
                 let successors = status.traffic_keys.iter().filter(|it| {
                     it.security_association == key.security_association && it.number > key.number
                 });
-                let rollover = successors
-                    .map(|it| self.now + Duration::from_millis(it.activates_in_ms))
-                    .min();
+                let rollover =
+                    successors.map(|it| self.now + Duration::from_millis(it.activates_in_ms)).min();
                 if key.state == TrafficKeyState::Current {
                     keys.rollovers.extend(spi.zip(rollover));
                 }
@@ -117,9 +110,7 @@ impl World {
                 && match leader {
                     Some(leader) => {
                         site.healthy
-                            || self
-                                .sync_problem(number, leader, &self.primary_keys)
-                                .is_none()
+                            || self.sync_problem(number, leader, &self.primary_keys).is_none()
                     }
                     None => {
                         site.healthy && self.primary_keys.staged.is_subset(&site.spis().collect())
@@ -169,15 +160,10 @@ impl World {
         // A delayed registration can replace a newer one. A GDOI member cannot notice that, but it
         // still gets rekeys and its Sender-ID stays reserved.
         let accepts_any_registration = self.scenario.uses_gdoi(site);
-        let (site, groups) = (
-            &self.sites[site],
-            self.servers[server].core.state().groups(),
-        );
+        let (site, groups) = (&self.sites[site], self.servers[server].core.state().groups());
         groups.iter().all(|(id, group)| {
-            let member = group
-                .members
-                .find_by_name(&site.identity())
-                .filter(|it| it.epoch == group.epoch);
+            let member =
+                group.members.find_by_name(&site.identity()).filter(|it| it.epoch == group.epoch);
             member.is_some_and(|it| {
                 accepts_any_registration
                     || site.sender_ids.get(id) == Some(&it.sender_ids.first().copied())
@@ -187,20 +173,14 @@ impl World {
 
     fn has_current_rekey_sas(&self, site: usize, server: usize) -> bool {
         let state = self.servers[server].core.state();
-        self.sites[site]
-            .member
-            .memberships()
-            .iter()
-            .all(|membership| {
-                let sa = state
-                    .group(membership.group_id())
-                    .and_then(|it| it.rekey_sa.as_ref());
-                membership.rekey_spi()
-                    == sa.map(|sa| match self.scenario.uses_gdoi(site) {
-                        true => derive_kek_spi(sa.spi),
-                        false => sa.spi.into(),
-                    })
-            })
+        self.sites[site].member.memberships().iter().all(|membership| {
+            let sa = state.group(membership.group_id()).and_then(|it| it.rekey_sa.as_ref());
+            membership.rekey_spi()
+                == sa.map(|sa| match self.scenario.uses_gdoi(site) {
+                    true => derive_kek_spi(sa.spi),
+                    false => sa.spi.into(),
+                })
+        })
     }
 
     pub(super) fn set_healthy(&mut self, site: usize, healthy: bool) {
@@ -209,8 +189,7 @@ impl World {
         }
         self.sites[site].in_sync_since.take_if(|_| !healthy);
         if !healthy && !self.expect_no_loss {
-            self.expected_packets
-                .retain(|_, (from, to, _)| *from != site && *to != site);
+            self.expected_packets.retain(|_, (from, to, _)| *from != site && *to != site);
         }
     }
 
@@ -283,11 +262,7 @@ impl World {
             return Some(format!("there is no response to {request:?}"));
         }
         let core = &self.servers[leader].core;
-        if self
-            .policies
-            .iter()
-            .any(|it| core.policy(&it.name) != Some(it))
-        {
+        if self.policies.iter().any(|it| core.policy(&it.name) != Some(it)) {
             return Some("the desired policy is not active".to_owned());
         }
         let keys = self.read_keys(leader);
@@ -305,8 +280,6 @@ impl World {
                 && self.servers[*number].core.state() != core.state()
         };
         let number = (0..self.servers.len()).find(differs)?;
-        Some(format!(
-            "key server {number} has a different state than the leader"
-        ))
+        Some(format!("key server {number} has a different state than the leader"))
     }
 }

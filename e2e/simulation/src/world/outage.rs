@@ -29,9 +29,7 @@ impl World {
             Outage::OneOfTwo => 2,
         };
         let mut world = Self::without_faults(seed, None, servers, 5);
-        world
-            .outage_scenario(outage)
-            .map_err(|it| world.violation(it))
+        world.outage_scenario(outage).map_err(|it| world.violation(it))
     }
 
     fn outage_scenario(&mut self, outage: Outage) -> Result<OutageReport, CheckFailure> {
@@ -55,10 +53,8 @@ impl World {
             }
         };
         self.run_until(self.now + QUORUM_LOSS_DETECTION_TIMEOUT)?;
-        let applied: Vec<usize> = minority
-            .iter()
-            .map(|index| self.servers[*index].applied)
-            .collect();
+        let applied: Vec<usize> =
+            minority.iter().map(|index| self.servers[*index].applied).collect();
 
         // A member that restarts early in the outage gets the existing keys. A member that restarts
         // after they have expired gets none and must retry.
@@ -77,21 +73,15 @@ impl World {
         }
         self.sites[3].restart(FailureMode::FailClosed, self.now);
         self.run_until(self.now + REGISTRATION_TIMEOUT)?;
-        let (registered, rekeys) = (
-            self.coverage.get("registrations without a quorum"),
-            self.max_generation() - rekeys,
-        );
+        let (registered, rekeys) =
+            (self.coverage.get("registrations without a quorum"), self.max_generation() - rekeys);
 
         self.clear_faults();
         let outage_end = self.now;
         self.wait_for_convergence(RECOVERY_TIMEOUT, Duration::from_millis(500))?;
         let recovery_time = self.now - outage_end;
         self.check_steady_state()?;
-        Ok(OutageReport {
-            rekeys,
-            registered,
-            recovery_time,
-        })
+        Ok(OutageReport { rekeys, registered, recovery_time })
     }
 
     /// Returns the highest rekey generation on any key server.

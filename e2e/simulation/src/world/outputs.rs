@@ -112,12 +112,7 @@ impl World {
                 }
                 _ => {}
             }
-            if let AuditEvent::SigningKeyNeeded {
-                group_id,
-                group,
-                algorithm,
-            } = event
-            {
+            if let AuditEvent::SigningKeyNeeded { group_id, group, algorithm } = event {
                 let key = signing_key(algorithm, &mut self.entropy);
                 let now = self.servers[number].local_time(self.now);
                 let core = &mut self.servers[number].core;
@@ -159,8 +154,7 @@ impl World {
                 // The split-brain key server treats this entry as committed, so record it as
                 // committed in the checker too.
                 let fork = 1_000_000 + index;
-                self.checker
-                    .record_forked_entry(fork, command, &outcome, self.now)?;
+                self.checker.record_forked_entry(fork, command, &outcome, self.now)?;
             }
             return Ok(());
         }
@@ -173,8 +167,7 @@ impl World {
         }
         if let Ok(bytes) = command.encode() {
             let proposer = (number, self.servers[number].voter_state().primary_term);
-            self.consensus
-                .propose(self.now, proposer, command.key, bytes, &mut self.rng);
+            self.consensus.propose(self.now, proposer, command.key, bytes, &mut self.rng);
         }
         Ok(())
     }
@@ -188,8 +181,7 @@ impl World {
             return;
         };
         let first = *self.rekey_senders.entry((*spis, message)).or_insert(number);
-        self.coverage
-            .add("rekeys resent by another key server", first != number);
+        self.coverage.add("rekeys resent by another key server", first != number);
     }
 
     /// Applies the entries that a key server knows are committed. Returns whether there were any.
@@ -211,17 +203,13 @@ impl World {
             let outcome = self.servers[number].apply(self.now, &command, &mut self.entropy);
             let server = &self.servers[number];
             let now = self.now;
-            let first = self
-                .checker
-                .record_applied(index, &command, &outcome, now, |time| {
-                    server.log_time_to_instant(now, time)
-                })?;
+            let first = self.checker.record_applied(index, &command, &outcome, now, |time| {
+                server.log_time_to_instant(now, time)
+            })?;
             if first {
                 self.coverage.record("commands committed");
-                self.coverage.add(
-                    "commands committed twice",
-                    !self.known_commands.insert(command.key.0),
-                );
+                self.coverage
+                    .add("commands committed twice", !self.known_commands.insert(command.key.0));
                 self.hash_event("commit", &command.key.0);
                 self.trace_event(|| {
                     let mut action = format!("{:?}", command.action);
@@ -236,8 +224,7 @@ impl World {
                     self.update_health_after_rekey(number, rekey);
                 }
                 if matches!(command.action, Action::Rekey(_)) {
-                    self.committed_evictions
-                        .extend(self.servers[number].core.evictions());
+                    self.committed_evictions.extend(self.servers[number].core.evictions());
                 }
                 let groups = self.servers[number].core.state().groups().values();
                 for identity in groups.flat_map(|group| group.members.evicted_identities()) {
@@ -245,8 +232,7 @@ impl World {
                     if let Some(site) =
                         sites.find(|site| identity.matches_name(&self.sites[*site].identity()))
                     {
-                        self.coverage
-                            .add("evictions", self.checker.record_eviction(site, index));
+                        self.coverage.add("evictions", self.checker.record_eviction(site, index));
                     }
                 }
             }
@@ -274,16 +260,11 @@ impl World {
         while let Some(event) = self.sites[number].member.poll_event() {
             progress = true;
             self.trace_event(|| {
-                format!(
-                    "site {number}: {:?} in group {}",
-                    event.kind, event.group_id
-                )
+                format!("site {number}: {:?} in group {}", event.kind, event.group_id)
             });
             match event.kind {
                 MemberEventKind::Registered { sender_id, .. } => {
-                    self.sites[number]
-                        .sender_ids
-                        .insert(event.group_id, sender_id);
+                    self.sites[number].sender_ids.insert(event.group_id, sender_id);
                     self.coverage.record("registrations");
                     self.hash_event("registered", &number.to_be_bytes());
                 }
@@ -291,9 +272,9 @@ impl World {
                     self.coverage.record("registrations failed")
                 }
                 // The primary failed after it committed this rekey, and its successor sends it too late.
-                MemberEventKind::RekeyRejected {
-                    label: "too_old", ..
-                } => self.set_healthy(number, false),
+                MemberEventKind::RekeyRejected { label: "too_old", .. } => {
+                    self.set_healthy(number, false)
+                }
                 MemberEventKind::RekeyAccepted { .. } => {
                     self.coverage.record("rekeys accepted");
                     self.hash_event("rekeyed", &number.to_be_bytes());
@@ -307,8 +288,7 @@ impl World {
             let incarnation = self.sites[number].incarnation;
             let now = self.sites[number].clock.local_time(self.now);
             self.trace_event(|| format!("site {number} installs {}", format_keys(&plane, now)));
-            self.checker
-                .check_installed_keys(number, incarnation, &plane)?;
+            self.checker.check_installed_keys(number, incarnation, &plane)?;
             self.last_plane = (!plane.associations.is_empty()).then_some(plane);
         }
         while let Some(mut datagram) = self.sites[number].member.poll_transmit() {

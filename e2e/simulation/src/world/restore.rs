@@ -56,11 +56,7 @@ impl World {
                 server.save_snapshot();
             }
         }
-        if self
-            .backup
-            .iter()
-            .any(|(_, replica)| replica.stored > length)
-        {
+        if self.backup.iter().any(|(_, replica)| replica.stored > length) {
             self.backup.clear();
         }
     }
@@ -93,10 +89,10 @@ impl World {
         self.checker.record_recovery();
         let evictions = self.recorded_evictions();
         if !evictions.is_empty() {
-            self.coverage.record(survivor.map_or(
-                "all disks lost after an eviction",
-                |_| "recoveries with evictions",
-            ));
+            self.coverage.record(
+                survivor
+                    .map_or("all disks lost after an eviction", |_| "recoveries with evictions"),
+            );
         }
         match survivor {
             Some(_) => self.servers[voter].save_evictions(evictions),

@@ -70,12 +70,7 @@ impl RunningGroup {
 
     /// Passes a datagram to both members. Panics if it changes their keys or policy.
     pub fn receive_ike(&mut self, datagram: &[u8]) {
-        let World {
-            sites,
-            now,
-            entropy,
-            ..
-        } = &mut self.world;
+        let World { sites, now, entropy, .. } = &mut self.world;
         for (number, site) in sites.iter_mut().enumerate() {
             site.member.handle_datagram(
                 *now,
@@ -99,9 +94,7 @@ impl RunningGroup {
         if let Transmission::Sealed(packets) =
             self.world.sites[0].seal(self.world.now, frame.to_vec())
         {
-            packets
-                .iter()
-                .for_each(|(_, packet)| self.receive_esp(packet));
+            packets.iter().for_each(|(_, packet)| self.receive_esp(packet));
         }
     }
 }

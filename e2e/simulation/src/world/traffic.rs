@@ -101,8 +101,7 @@ impl World {
         {
             let site = &mut self.sites[to];
             let now = site.clock.local_time(self.now);
-            site.member
-                .handle_unknown_spi(now, spi, source, destination, &mut self.entropy);
+            site.member.handle_unknown_spi(now, spi, source, destination, &mut self.entropy);
         }
         Ok(())
     }
@@ -115,10 +114,7 @@ impl World {
                 } else {
                     Invariant::DeliveryDuringFaults
                 };
-                Err((
-                    rule,
-                    format!("a packet from site {from} did not arrive at site {to}"),
-                ))
+                Err((rule, format!("a packet from site {from} did not arrive at site {to}")))
             }
             _ => Ok(()),
         }
@@ -146,8 +142,7 @@ impl World {
                     must_arrive = false;
                     self.checker.check_plaintext(&packet)?;
                     self.hash_event("clear", &packet);
-                    self.coverage
-                        .record("unencrypted packets matching a deny rule");
+                    self.coverage.record("unencrypted packets matching a deny rule");
                 }
                 Transmission::Dropped => {
                     self.coverage.record("packets dropped without a key");
@@ -171,16 +166,11 @@ impl World {
                 }
             }
             if must_arrive {
-                self.coverage
-                    .record(match (self.expect_no_loss, self.acting_leader()) {
-                        (true, _) => "packets that must arrive after recovery",
-                        (false, Some(_)) => {
-                            "packets that must arrive during faults, with a primary"
-                        }
-                        (false, None) => {
-                            "packets that must arrive during faults, without a primary"
-                        }
-                    });
+                self.coverage.record(match (self.expect_no_loss, self.acting_leader()) {
+                    (true, _) => "packets that must arrive after recovery",
+                    (false, Some(_)) => "packets that must arrive during faults, with a primary",
+                    (false, None) => "packets that must arrive during faults, without a primary",
+                });
                 self.expected_packets
                     .insert(self.packets, (from, to, self.now + PACKET_DELIVERY_TIMEOUT));
             }

@@ -23,10 +23,7 @@ pub(super) fn drain(world: &World, node: Node, seconds: u32) -> Result<()> {
     // A disruption budget or another event can block the drain.
     let drain = format!("drain {name} --ignore-daemonsets --delete-emptydir-data --timeout=40s");
     if let Err(error) = world.try_kubectl(&drain) {
-        world.note(format!(
-            "the drain stopped: {}",
-            processes::last_lines(&error.to_string(), 1)
-        ));
+        world.note(format!("the drain stopped: {}", processes::last_lines(&error.to_string(), 1)));
     }
     sleep(seconds);
     let _fault = world.begin(Fault::Interruption(node.workloads(), Window::PodReplaced));
@@ -38,15 +35,11 @@ pub(super) fn drain(world: &World, node: Node, seconds: u32) -> Result<()> {
 pub(super) fn power_off(world: &World, node: Node, seconds: u32) -> Result<()> {
     let _faults = lose_getvpn_pods(world, node);
     let (mut loss, mut boot) = (Some(world.begin(Fault::Loss(node.workloads()))), None);
-    up::reboot(
-        &world.cluster.paths,
-        &CLUSTER_CONFIG.node(node.0).name,
-        || {
-            loss = None;
-            sleep(seconds);
-            boot = Some(world.begin(Fault::Interruption(node.workloads(), Window::NodeBooted)));
-        },
-    )
+    up::reboot(&world.cluster.paths, &CLUSTER_CONFIG.node(node.0).name, || {
+        loss = None;
+        sleep(seconds);
+        boot = Some(world.begin(Fault::Interruption(node.workloads(), Window::NodeBooted)));
+    })
 }
 
 pub(super) fn partition(world: &World, node: Node, seconds: u32) -> Result<()> {
@@ -70,6 +63,5 @@ fn lose_getvpn_pods(world: &World, node: Node) -> Vec<Ongoing<'_>> {
         Dependency::Kubelet(node),
         Dependency::Agent(node),
     ];
-    lost.map(|dependency| world.begin(Fault::Outage(dependency)))
-        .into()
+    lost.map(|dependency| world.begin(Fault::Outage(dependency))).into()
 }

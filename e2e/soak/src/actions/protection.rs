@@ -16,9 +16,7 @@ const MAX_SECONDS: f64 = 900.0;
 pub(crate) fn protect(world: &World, interrupt: Option<u32>) -> Result<()> {
     if run(world, "protect", &Tier::ALL, interrupt)? {
         for tier in Tier::ALL {
-            world
-                .history()
-                .set(State::Protected(tier), true, world.now());
+            world.history().set(State::Protected(tier), true, world.now());
         }
     }
     Ok(())
@@ -26,9 +24,7 @@ pub(crate) fn protect(world: &World, interrupt: Option<u32>) -> Result<()> {
 
 pub(super) fn unprotect(world: &World, tiers: &[Tier], interrupt: Option<u32>) -> Result<()> {
     for tier in tiers {
-        world
-            .history()
-            .set(State::Protected(*tier), false, world.now());
+        world.history().set(State::Protected(*tier), false, world.now());
     }
     run(world, "unprotect", tiers, interrupt).map(drop)
 }
@@ -54,10 +50,7 @@ fn run(world: &World, verb: &str, tiers: &[Tier], interrupt: Option<u32>) -> Res
         if status.success() {
             return Ok(true);
         }
-        world.note(format!(
-            "{verb}: {status}: {}",
-            processes::tail_file(&log, 1)
-        ));
+        world.note(format!("{verb}: {status}: {}", processes::tail_file(&log, 1)));
         if interrupt.is_some() {
             return Ok(false);
         }
@@ -68,8 +61,5 @@ fn run(world: &World, verb: &str, tiers: &[Tier], interrupt: Option<u32>) -> Res
         }
         super::sleep(5);
     }
-    bail!(
-        "{verb} did not succeed in {MAX_SECONDS} s: {}",
-        processes::tail_file(&log, 1)
-    )
+    bail!("{verb} did not succeed in {MAX_SECONDS} s: {}", processes::tail_file(&log, 1))
 }

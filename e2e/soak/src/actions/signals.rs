@@ -95,10 +95,7 @@ fn outages(world: &World, process: Process) -> Vec<Ongoing<'_>> {
         Process::Agent(node) if !world.has_sidecars() => vec![Dependency::Agent(node)],
         Process::Agent(_) | Process::Member(_) => vec![],
     };
-    dependencies
-        .into_iter()
-        .map(|it| world.begin(Fault::Outage(it)))
-        .collect()
+    dependencies.into_iter().map(|it| world.begin(Fault::Outage(it))).collect()
 }
 
 /// Records that members stop. `window` applies to the member of an agent.
@@ -116,9 +113,7 @@ fn interruption(world: &World, process: Process, window: Window) -> Option<Ongoi
 }
 
 fn signal(victims: &[Victim], signal: Signal) -> Result<()> {
-    Ok(victims
-        .iter()
-        .try_for_each(|it| it.process.send_signal(signal))?)
+    Ok(victims.iter().try_for_each(|it| it.process.send_signal(signal))?)
 }
 
 /// Waits until the kubelet has restarted the containers, which it delays after each restart.
@@ -128,9 +123,7 @@ fn wait_for_kubelet(world: &World, process: Process, victims: &[Victim]) -> Resu
     }
     wait_for("the kubelet to restart the container", || {
         let is_back = |victim: &Victim| {
-            let is_deleted = world
-                .find_pods(|it| it.uid() == victim.pod.uid())
-                .is_empty();
+            let is_deleted = world.find_pods(|it| it.uid() == victim.pod.uid()).is_empty();
             let mut running = processes_of(&victim.pod, victim.program).into_iter();
             !victim.process.is_alive() && (is_deleted || running.any(is_daemon))
         };
@@ -154,54 +147,31 @@ fn find(world: &World, process: Process) -> Vec<Victim> {
             let holders = "get leases -o jsonpath={..holderIdentity}";
             let holders = world.try_kubectl(&format!("-n {OPERATOR_NAMESPACE} {holders}"));
             // Without the API server, there is no leader to spare the other replica.
-            let is_leader = |pod: &Pod| {
-                holders
-                    .as_ref()
-                    .map_or(true, |it| it.contains(&pod.name_any()))
-            };
+            let is_leader =
+                |pod: &Pod| holders.as_ref().map_or(true, |it| it.contains(&pod.name_any()));
             let operators = world.pods_with_label("app.kubernetes.io/component", "operator");
             (only(operators, &is_leader), "operator")
         }
         Process::PrimaryKeyServer => {
             let primary = runtime::lock(&world.primary_key_server).clone();
-            (
-                only(with_role("key-server"), &|pod| pod.metadata.name == primary),
-                "keyserver",
-            )
+            (only(with_role("key-server"), &|pod| pod.metadata.name == primary), "keyserver")
         }
         Process::AllKeyServers => (with_role("key-server"), "keyserver"),
         Process::Agent(node) => {
             let name = CLUSTER_CONFIG.node(node.0).name;
-            (
-                only(with_role("node-agent"), &|pod| node_name(pod) == name),
-                "gm-sidecar",
-            )
+            (only(with_role("node-agent"), &|pod| node_name(pod) == name), "gm-sidecar")
         }
         Process::Member(workload) => return find_members(world, workload),
         Process::ApiServer | Process::Kubelet(_) => return Vec::new(),
     };
     let victim = |pod: Pod| {
         let process = *processes_of(&pod, program).first()?;
-        Some(Victim {
-            process,
-            pod,
-            program,
-        })
+        Some(Victim { process, pod, program })
     };
     pods.into_iter().filter_map(victim).collect()
 }
 
 fn find_members(world: &World, workload: Workload) -> Vec<Victim> {
-    let member = |pod| {
-        Some(Victim {
-            process: world.member_of(&pod)?,
-            pod,
-            program: "gm-sidecar",
-        })
-    };
-    world
-        .pods_of(Twin::Protected, workload)
-        .into_iter()
-        .filter_map(member)
-        .collect()
+    let member = |pod| Some(Victim { process: world.member_of(&pod)?, pod, program: "gm-sidecar" });
+    world.pods_of(Twin::Protected, workload).into_iter().filter_map(member).collect()
 }

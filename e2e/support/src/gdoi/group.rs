@@ -110,9 +110,6 @@ pub fn keys() -> KeyDownload {
     KeyDownload {
         kek: Some(kek_keys(KEK, true)),
         teks: vec![tek_keys(TEK)],
-        sender_ids: Some(SenderIds {
-            bits: 16,
-            values: vec![7],
-        }),
+        sender_ids: Some(SenderIds { bits: 16, values: vec![7] }),
     }
 }

@@ -63,10 +63,8 @@ impl TestCa {
     pub fn credentials(&self, name: &str, seconds: u64) -> Credentials {
         let key = rsa_key();
         let identity = name.parse();
-        let identity = identity.map_or_else(
-            |_| Identification::from_fqdn(name),
-            Identification::from_ip_address,
-        );
+        let identity = identity
+            .map_or_else(|_| Identification::from_fqdn(name), Identification::from_ip_address);
         self.custom_credentials(identity, &self.issue(name, &key, seconds), &key)
     }
 }

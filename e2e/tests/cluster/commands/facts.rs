@@ -13,21 +13,14 @@ pub(super) type Facts = BTreeSet<String>;
 const KINDS: [(&str, &str, &str); 6] = [
     ("", "v1", "Namespace"),
     ("", "v1", "Pod"),
-    (
-        "admissionregistration.k8s.io",
-        "v1",
-        "MutatingWebhookConfiguration",
-    ),
+    ("admissionregistration.k8s.io", "v1", "MutatingWebhookConfiguration"),
     ("getvpn.dev", "v1alpha1", "GetVpnGroup"),
     ("getvpn.dev", "v1alpha1", "GroupMember"),
     ("getvpn.dev", "v1alpha1", "SecurityAssociation"),
 ];
 /// Their values are times and generations.
-const NUMBERED_MARKS: [&str; 3] = [
-    "getvpn.dev/released",
-    "getvpn.dev/retry-requested-at",
-    "getvpn.dev/abandon-link-generation",
-];
+const NUMBERED_MARKS: [&str; 3] =
+    ["getvpn.dev/released", "getvpn.dev/retry-requested-at", "getvpn.dev/abandon-link-generation"];
 /// It differs each time that `member add` succeeds.
 const RANDOM_FIELD: &str = "/spec/host/token";
 
@@ -72,20 +65,15 @@ fn list_objects(site: &Site) -> Vec<Value> {
 fn describe(object: &Value) -> Vec<String> {
     let metadata = &object["metadata"];
     let text = |value: &Value| value.as_str().unwrap_or_default().to_owned();
-    let (kind, namespace, name) = (
-        text(&object["kind"]),
-        text(&metadata["namespace"]),
-        text(&metadata["name"]),
-    );
+    let (kind, namespace, name) =
+        (text(&object["kind"]), text(&metadata["namespace"]), text(&metadata["name"]));
     let list_marks = |field: &str, prefix: &str| {
         let entries = metadata[field].as_object().into_iter().flatten();
         let own = entries.filter(|(key, _)| key.starts_with(prefix));
-        Vec::from_iter(own.map(
-            |(key, value)| match NUMBERED_MARKS.contains(&key.as_str()) {
-                true => key.clone(),
-                false => format!("{key}={}", text(value)),
-            },
-        ))
+        Vec::from_iter(own.map(|(key, value)| match NUMBERED_MARKS.contains(&key.as_str()) {
+            true => key.clone(),
+            false => format!("{key}={}", text(value)),
+        }))
     };
     let (subject, facts) = match kind.as_str() {
         "Namespace" if name.starts_with("getvpn") => (name, list_marks("labels", "pod-security")),

@@ -58,18 +58,12 @@ impl Relay {
         let (mut clusters, mut contexts) = (Vec::new(), Vec::new());
         for site in sites.both() {
             let mut proxy = e2e_cluster::kubectl::kubectl(&site.cluster.paths).expect("kubectl");
-            proxy
-                .args(["proxy", "--port=0", "--reject-paths=^$"])
-                .stdout(Stdio::piped());
+            proxy.args(["proxy", "--port=0", "--reject-paths=^$"]).stdout(Stdio::piped());
             let mut proxy = proxy.stderr(Stdio::null()).spawn().expect("a proxy");
             let mut line = String::new();
             let mut output = BufReader::new(proxy.stdout.as_mut().expect("piped"));
             output.read_line(&mut line).expect("its address");
-            let upstream = line
-                .split_whitespace()
-                .last()
-                .expect("an address")
-                .to_owned();
+            let upstream = line.split_whitespace().last().expect("an address").to_owned();
             relay.proxies.push(proxy);
 
             let listener = TcpListener::bind("127.0.0.1:0").expect("a port");
@@ -174,11 +168,7 @@ fn copy(from: &TcpStream, to: &TcpStream, mut observe: impl FnMut(&[u8]) + Send 
 impl State {
     /// Returns whether the command must end when the API server has handled the request.
     fn record(&mut self, mut request: Request) -> bool {
-        let earlier = self
-            .requests
-            .iter()
-            .filter(|other| other.line == request.line)
-            .count();
+        let earlier = self.requests.iter().filter(|other| other.line == request.line).count();
         request.is_write &= earlier <= MAX_REPETITIONS;
         let counts = request.is_write
             && self.countdown > 0
@@ -222,12 +212,7 @@ fn parse_request(site: &'static str, text: &str) -> Option<Request> {
     let is_dry_run = query.contains("dryRun") || text.contains(r#""dryRun":["All"]"#);
     Some(Request {
         is_write: (method != "GET" && !is_dry_run) || resource.starts_with("pods/"),
-        permission: Permission {
-            site,
-            group: group.to_owned(),
-            resource,
-            verb,
-        },
+        permission: Permission { site, group: group.to_owned(), resource, verb },
         line: format!("{site} {method} {path}"),
     })
 }

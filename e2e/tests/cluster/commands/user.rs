@@ -30,13 +30,9 @@ pub(super) fn grant_all_but(sites: &Sites, missing: &Permission) {
                 "subjects": [{ "apiGroup": group, "kind": "User", "name": NAME }],
             },
         ] });
-        site.cluster
-            .apply("default", &list.to_string())
-            .expect("applied");
-        let (resource, subresource) = missing
-            .resource
-            .split_once('/')
-            .unwrap_or((&missing.resource, ""));
+        site.cluster.apply("default", &list.to_string()).expect("applied");
+        let (resource, subresource) =
+            missing.resource.split_once('/').unwrap_or((&missing.resource, ""));
         let review = json!({
             "apiVersion": "authorization.k8s.io/v1", "kind": "SubjectAccessReview",
             "spec": { "user": NAME, "resourceAttributes": {
@@ -54,9 +50,7 @@ pub(super) fn grant_all_but(sites: &Sites, missing: &Permission) {
 /// RBAC has no negation, so the rules name everything else.
 fn build_rules(cluster: &Cluster, missing: &Permission) -> Value {
     let list_names = |path: &str, field: &str| {
-        let document = cluster
-            .kubectl(&["get", "--raw", path])
-            .unwrap_or("{}".to_owned());
+        let document = cluster.kubectl(&["get", "--raw", path]).unwrap_or("{}".to_owned());
         let document: Value = serde_json::from_str(&document).expect("JSON");
         let entries = document[field].as_array().into_iter().flatten();
         BTreeSet::from_iter(entries.filter_map(|entry| Some(entry["name"].as_str()?.to_owned())))
@@ -66,9 +60,9 @@ fn build_rules(cluster: &Cluster, missing: &Permission) -> Value {
     groups.remove(&missing.group);
     let mut resources = match missing.group.as_str() {
         "" => list_names("/api/v1", "resources"),
-        "getvpn.dev" => ["getvpngroups", "groupmembers", "securityassociations"]
-            .map(str::to_owned)
-            .into(),
+        "getvpn.dev" => {
+            ["getvpngroups", "groupmembers", "securityassociations"].map(str::to_owned).into()
+        }
         group => list_names(&format!("/apis/{group}/v1"), "resources"),
     };
     resources.remove(&missing.resource);

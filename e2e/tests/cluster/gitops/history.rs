@@ -45,12 +45,8 @@ pub(super) fn run(cluster: &Cluster, seed: u64) {
         namespaces,
         commits: Vec::new(),
     };
-    for change in [
-        Change::Print(1),
-        Change::Print(0),
-        Change::PrintWithFlag(1),
-        Change::Revert(0),
-    ] {
+    for change in [Change::Print(1), Change::Print(0), Change::PrintWithFlag(1), Change::Revert(0)]
+    {
         repository.commit(change);
     }
     let mut rng = fastrand::Rng::with_seed(seed);
@@ -66,14 +62,7 @@ impl Repository<'_> {
     fn print(&self, namespace: usize, flags: &[&str]) -> String {
         let group = format!("--group={}/g", self.home.name);
         let name = &self.namespaces[namespace].name;
-        let command = [
-            "protect",
-            "namespace",
-            name,
-            &group,
-            "--hold-seconds=1",
-            "--dry-run",
-        ];
+        let command = ["protect", "namespace", name, &group, "--hold-seconds=1", "--dry-run"];
         Plugin::new(&self.home).run_until_ok(&[&command, flags].concat())
     }
 
@@ -95,10 +84,7 @@ impl Repository<'_> {
                 next.protected.insert(namespace);
             }
         }
-        println!(
-            "{change:?}: {:?} become {:?}",
-            head.protected, next.protected
-        );
+        println!("{change:?}: {:?} become {:?}", head.protected, next.protected);
 
         let staying = &head.protected & &next.protected;
         let capture = ClusterCapture::start(self.home.cluster, &*NODES).expect("a capture");
@@ -121,9 +107,7 @@ impl Repository<'_> {
             }
         }
         for [client, _] in &self.pods {
-            self.pods
-                .iter()
-                .for_each(|[_, server]| client.wait_until_it_reaches(server.server()));
+            self.pods.iter().for_each(|[_, server]| client.wait_until_it_reaches(server.server()));
         }
         loads.iter().for_each(|load| load.check("applied"));
         let counts = capture.finish().expect("a complete capture");
@@ -135,30 +119,18 @@ impl Repository<'_> {
     /// Does what Flux and Argo CD do. The printed annotations make them keep the Namespaces.
     fn sync(&self, old: &str, new: &str) {
         let cluster = self.home.cluster;
-        let apply = [
-            "apply",
-            "--server-side",
-            "--force-conflicts",
-            "--field-manager=gitops",
-            "-f",
-            "-",
-        ];
+        let apply =
+            ["apply", "--server-side", "--force-conflicts", "--field-manager=gitops", "-f", "-"];
         cluster.kubectl_with_input(&apply, new).expect("applied");
         let parse = |file| serde_saphyr::from_multiple::<Value>(file).expect("YAML");
         let identify = |object: &Value| {
-            json!([
-                object["kind"],
-                object["metadata"]["namespace"],
-                object["metadata"]["name"]
-            ])
+            json!([object["kind"], object["metadata"]["namespace"], object["metadata"]["name"]])
         };
         let kept = Vec::from_iter(parse(new).iter().map(identify));
         for object in parse(old) {
             if object["kind"] != "Namespace" && !kept.contains(&identify(&object)) {
                 let delete = ["delete", "--wait=false", "-f", "-"];
-                cluster
-                    .kubectl_with_input(&delete, &object.to_string())
-                    .expect("pruned");
+                cluster.kubectl_with_input(&delete, &object.to_string()).expect("pruned");
             }
         }
     }

@@ -21,11 +21,7 @@ pub(super) struct Machine<'a> {
 }
 
 pub(crate) fn run_on(cluster: &Cluster, machine: &str, script: &str) -> Result<String> {
-    Ok(processes::run(
-        cluster
-            .command_on_machine(machine, "sh")
-            .args(["-ec", script]),
-    )?)
+    Ok(processes::run(cluster.command_on_machine(machine, "sh").args(["-ec", script]))?)
 }
 
 impl<'a> Machine<'a> {
@@ -83,10 +79,7 @@ impl<'a> Machine<'a> {
             .args(["netns", "exec", &self.network.name, "bash", "-ec", &script])
             .env("DISK", self.disk.path())
             .env("PROGRAMS", Plugin::binary_path().with_file_name(""))
-            .env(
-                "TOOLS",
-                concat!(env!("CARGO_MANIFEST_DIR"), "/tests/cluster/hosts"),
-            );
+            .env("TOOLS", concat!(env!("CARGO_MANIFEST_DIR"), "/tests/cluster/hosts"));
         Ok(processes::run_with_input(&mut command, input)?)
     }
 
@@ -107,19 +100,13 @@ impl<'a> Machine<'a> {
     }
 
     pub(super) fn wait_until_it_reaches(&self, to: SocketAddr) {
-        Cluster::wait_for(&format!("a response from {to}"), TIMEOUT, || {
-            self.request(to).map(Some)
-        })
-        .expect(self.name);
+        Cluster::wait_for(&format!("a response from {to}"), TIMEOUT, || self.request(to).map(Some))
+            .expect(self.name);
     }
 
     pub(super) fn power_off(&self) {
-        run_on(
-            self.cluster,
-            "control",
-            &format!("ip link set {} down", self.name),
-        )
-        .expect("unplugged");
+        run_on(self.cluster, "control", &format!("ip link set {} down", self.name))
+            .expect("unplugged");
         self.sh("systemctl disable; nft flush ruleset; conntrack -F");
     }
 
@@ -128,12 +115,8 @@ impl<'a> Machine<'a> {
         let started = Instant::now();
         self.sh("systemctl enable");
         self.wait_until("nft list table inet getvpn_host");
-        run_on(
-            self.cluster,
-            "control",
-            &format!("ip link set {} up", self.name),
-        )
-        .expect("plugged in");
+        run_on(self.cluster, "control", &format!("ip link set {} up", self.name))
+            .expect("plugged in");
         self.wait_until_it_reaches(peer);
         started.elapsed()
     }

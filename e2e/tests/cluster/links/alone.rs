@@ -64,11 +64,7 @@ fn link_add_names_what_it_would_break_and_cuts_it_only_on_request() {
 
     // The flag must not outlast its command, also if that times out.
     for (flags, code) in [("--timeout 1s", 3), ("", 0)] {
-        sites.expect(
-            format!("link add west east --cut-flows {flags}").trim(),
-            code,
-            "link ",
-        );
+        sites.expect(format!("link add west east --cut-flows {flags}").trim(), code, "link ");
         for site in sites.both() {
             assert_eq!(site.group()["spec"]["links"][0]["blockedFlows"], "Wait");
         }
@@ -146,10 +142,7 @@ fn postgres_standby_streams_through_the_commands_of_the_manual() {
         ),
     );
     let primary = west.pod(SHOP, "db");
-    let backup = format!(
-        "pg_basebackup -h {} -D $PGDATA -R -c fast -N",
-        primary.address.ip()
-    );
+    let backup = format!("pg_basebackup -h {} -D $PGDATA -R -c fast -N", primary.address.ip());
     start_postgres(east, &format!("until {backup}; do sleep 1; done"));
     let standby = east.pod(SHOP, "db");
     let _pods = OnDrop::new(|| drop(sites.both().map(|site| site.kubectl(SHOP, "delete pod db"))));
@@ -157,29 +150,18 @@ fn postgres_standby_streams_through_the_commands_of_the_manual() {
     let first_session = query(west, session);
     let wait_for_rows = || {
         let goal = query(west, "select count(*) + 5 from notes");
-        query(
-            east,
-            &format!("select 1 from notes having count(*) >= {goal}"),
-        );
+        query(east, &format!("select 1 from notes having count(*) >= {goal}"));
         assert_eq!(query(west, session), first_session);
     };
     let count_rows_on_the_wire = || {
         let capture = sites.capture();
         wait_for_rows();
-        capture
-            .finish()
-            .expect("a capture")
-            .canary_by_hosts
-            .into_values()
-            .sum::<u64>()
+        capture.finish().expect("a capture").canary_by_hosts.into_values().sum::<u64>()
     };
     let run_section = |first, next| {
         let kubectl = e2e_cluster::kubectl::kubectl_path(&west.cluster.paths).expect("kubectl");
         let directory = kubectl.parent().expect("a directory").display();
-        let script = format!(
-            "PATH=$PATH:{directory}\n{}",
-            section(PAGE, first, next, "sh")
-        );
+        let script = format!("PATH=$PATH:{directory}\n{}", section(PAGE, first, next, "sh"));
         let mut bash = Command::new("bash");
         bash.env("KUBECONFIG", sites.kubeconfig());
         let started = Instant::now();
@@ -239,10 +221,7 @@ fn protect_names_the_flows_to_outsiders_of_a_linked_cluster() {
     let sites = Sites::connect();
     sites.link();
     let _namespace = e2e::cluster::Namespace::new(&sites.west.cluster, "late").expect("created");
-    let (client, outsider) = (
-        sites.west.pod("late", "client"),
-        sites.east.pod(OUTSIDE, "server"),
-    );
+    let (client, outsider) = (sites.west.pod("late", "client"), sites.east.pod(OUTSIDE, "server"));
     let mut load = Load::default();
     load.add_persistent_client(&client.network, outsider.address, false);
     let protect = "--context west protect namespace late --placement node --timeout";
@@ -264,19 +243,13 @@ fn with_announcements_the_network_decides_about_the_flows_of_a_link() {
     sites.unlink();
     let _restored = OnDrop::new(|| {
         for site in sites.both() {
-            site.patch(
-                "getvpngroup/cluster",
-                &json!({ "spec": { "flowAnnouncements": null } }),
-            );
+            site.patch("getvpngroup/cluster", &json!({ "spec": { "flowAnnouncements": null } }));
         }
     });
     let announce = |site: &Site| {
         // The sidecars of earlier tests lack the capability to announce until they restart.
         site.kubectl(SIDECARS, "delete pods --all");
-        site.patch(
-            "getvpngroup/cluster",
-            &json!({ "spec": { "flowAnnouncements": {} } }),
-        );
+        site.patch("getvpngroup/cluster", &json!({ "spec": { "flowAnnouncements": {} } }));
         let wait = "wait getvpngroup/cluster --for=jsonpath={.status.flowAnnouncements}=Enforced --timeout=120s";
         site.kubectl(OPERATOR_NAMESPACE, wait);
     };
@@ -317,16 +290,11 @@ fn shared_service_passes_default_deny_on_both_sides() {
         let policy = json!({
             "apiVersion": "networking.k8s.io/v1", "kind": "NetworkPolicy", "metadata": { "name": name }, "spec": spec,
         });
-        site.namespace(SHOP)
-            .apply(&policy.to_string())
-            .expect("a policy");
+        site.namespace(SHOP).apply(&policy.to_string()).expect("a policy");
     };
     let _policies = OnDrop::new(|| {
         for site in sites.both() {
-            site.kubectl(
-                SHOP,
-                "delete networkpolicies deny local remote --ignore-not-found",
-            );
+            site.kubectl(SHOP, "delete networkpolicies deny local remote --ignore-not-found");
         }
     });
     let [service, _] = sites.both().map(|site| {
@@ -336,18 +304,10 @@ fn shared_service_passes_default_deny_on_both_sides() {
     });
     west.wait_for_link("allow the `ipBlock` 10.245.0.0/16");
     east.wait_for_link("allow the `ipBlock` 10.244.0.0/16");
-    sites.expect(
-        "--context west diagnose -n getvpn-system",
-        3,
-        "a NetworkPolicy keeps",
-    );
+    sites.expect("--context west diagnose -n getvpn-system", 3, "a NetworkPolicy keeps");
 
     for (site, other) in [(west, east), (east, west)] {
-        apply(
-            site,
-            "remote",
-            json!([{ "ipBlock": { "cidr": other.network } }]),
-        );
+        apply(site, "remote", json!([{ "ipBlock": { "cidr": other.network } }]));
     }
     // New pods register for the link under the policies.
     let servers = sites.both().map(|site| {
@@ -358,10 +318,7 @@ fn shared_service_passes_default_deny_on_both_sides() {
     let (client, capture) = (west.new_pod(SHOP, "client"), sites.capture());
     let reaches_east = || Ok((count_served_by("east", &client, service, 20)? > 0).then_some(()));
     Cluster::wait_for("both endpoints", TIMEOUT, reaches_east).expect("served");
-    assert!(
-        client.request(servers[1].address).is_err(),
-        "no policy allows this port"
-    );
+    assert!(client.request(servers[1].address).is_err(), "no policy allows this port");
     let counts = capture.finish().expect("a capture");
     assert_eq!(counts.plaintext, 0, "{counts:?}");
     let has_no_warning = || {

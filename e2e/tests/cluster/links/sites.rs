@@ -53,17 +53,12 @@ impl Site {
 
     /// Returns a handle that leaves the namespace to the next test.
     pub(crate) fn namespace(&self, name: &str) -> ManuallyDrop<Namespace<'_>> {
-        ManuallyDrop::new(Namespace {
-            cluster: &self.cluster,
-            name: name.to_owned(),
-        })
+        ManuallyDrop::new(Namespace { cluster: &self.cluster, name: name.to_owned() })
     }
 
     pub(crate) fn kubectl(&self, namespace: &str, command: &str) -> String {
         let arguments = Vec::from_iter(command.split(' '));
-        self.namespace(namespace)
-            .kubectl(&arguments)
-            .expect(command)
+        self.namespace(namespace).kubectl(&arguments).expect(command)
     }
 
     pub(crate) fn patch(&self, object: &str, patch: &Value) {
@@ -90,9 +85,7 @@ impl Site {
 
     pub(crate) fn group(&self) -> Value {
         let namespace = self.namespace(OPERATOR_NAMESPACE);
-        namespace
-            .json(&["getvpngroup", "cluster"])
-            .expect("a group")
+        namespace.json(&["getvpngroup", "cluster"]).expect("a group")
     }
 
     /// Waits until the link's status contains `text`.
@@ -158,10 +151,7 @@ impl Sites {
         let other = other.expect("`cargo xtask test --all --only links` starts two clusters");
         let sites = Self {
             west: Site::open("west", ClusterPaths::from_environment().expect("paths")),
-            east: Site::open(
-                "east",
-                ClusterPaths::with_state(other.into()).expect("paths"),
-            ),
+            east: Site::open("east", ClusterPaths::with_state(other.into()).expect("paths")),
             directory: tempfile::tempdir().expect("a directory"),
         };
         sites.write_kubeconfig();
@@ -203,10 +193,9 @@ impl Sites {
         self.west.on_router(&format!(
             "ip link show site || ip link add site type veth peer name site netns {peer}"
         ));
-        for (site, other, [own, next]) in [
-            (&self.west, &self.east, [1, 2]),
-            (&self.east, &self.west, [2, 1]),
-        ] {
+        for (site, other, [own, next]) in
+            [(&self.west, &self.east, [1, 2]), (&self.east, &self.west, [2, 1])]
+        {
             let mut script = format!(
                 "ip address replace 10.99.0.{own}/30 dev site; ip link set site up
                 cd /proc/sys/net/ipv4; echo 1 >ip_forward; echo 1 >conf/wire/proxy_arp; echo 0 >neigh/wire/proxy_delay"
@@ -256,10 +245,7 @@ impl Sites {
 
     pub(crate) fn expect(&self, command: &str, code: i32, text: &str) -> String {
         let (actual, output) = self.try_run(command);
-        assert!(
-            actual == code && output.contains(text),
-            "{command}: {actual}"
-        );
+        assert!(actual == code && output.contains(text), "{command}: {actual}");
         output
     }
 
@@ -274,11 +260,7 @@ impl Sites {
     }
 
     pub(crate) fn unlink(&self) {
-        if self
-            .both()
-            .iter()
-            .any(|site| site.group()["status"]["links"].is_array())
-        {
+        if self.both().iter().any(|site| site.group()["status"]["links"].is_array()) {
             self.run("link remove west east --timeout 3m");
         }
     }
@@ -337,9 +319,7 @@ const NAME_PORT: u16 = 8081;
 /// Responds to each connection to the Service's port with `name`, until the test ends.
 pub(crate) fn serve_name(pod: &Pod, name: &'static str) {
     let bind = || Ok(std::net::TcpListener::bind(("0.0.0.0", NAME_PORT)));
-    let listener = run_in(&pod.network.name, bind)
-        .expect("a network")
-        .expect("a port");
+    let listener = run_in(&pod.network.name, bind).expect("a network").expect("a port");
     std::thread::spawn(move || {
         for mut stream in listener.incoming().flatten() {
             drop(stream.write_all(name.as_bytes()));

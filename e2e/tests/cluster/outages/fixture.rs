@@ -70,21 +70,9 @@ fn apply_pods(namespace: &Namespace<'_>, group: &str) {
         "livenessProbe: {{ tcpSocket: {{ port: {PROBE_PORT} }}, periodSeconds: 1, failureThreshold: 5, timeoutSeconds: 3 }}"
     );
     let serve = ["probe", "tcp-serve", &PROBE_PORT.to_string()];
-    let mut pods = vec![member_pod(
-        &format!("{group}-client"),
-        group,
-        NODES[0],
-        &serve,
-        "",
-    )];
+    let mut pods = vec![member_pod(&format!("{group}-client"), group, NODES[0], &serve, "")];
     for number in 0..2 {
-        let pod = member_pod(
-            &format!("{group}-{number}"),
-            group,
-            NODES[1],
-            &serve,
-            &probe,
-        );
+        let pod = member_pod(&format!("{group}-{number}"), group, NODES[1], &serve, &probe);
         pods.push(pod.replace("labels: {", "labels: { tier: server,"));
     }
     let apply = || namespace.apply(&pods.join("---\n")).map(Some);
@@ -129,29 +117,20 @@ impl Pod {
     }
 
     pub(crate) fn request_within(&self, to: SocketAddr, timeout: Duration) -> Result<()> {
-        let stream = run_in(&self.network.name, || {
-            Ok(TcpStream::connect_timeout(&to, timeout))
-        })??;
+        let stream = run_in(&self.network.name, || Ok(TcpStream::connect_timeout(&to, timeout)))??;
         stream.set_read_timeout(Some(REQUEST_TIMEOUT))?;
         Ok(load::request(&stream)?)
     }
 
     pub(crate) fn wait_until_it_reaches(&self, to: SocketAddr) {
-        let request = || {
-            self.request_within(to, Duration::from_millis(500))
-                .map(Some)
-        };
+        let request = || self.request_within(to, Duration::from_millis(500)).map(Some);
         Cluster::wait_for(&format!("{} to reach {to}", self.name), TIMEOUT, request)
             .expect("a response");
     }
 
     /// Probes the pod from where the kubelet does.
     pub(crate) fn probe(&self) -> Result<String> {
-        http_get(
-            &self.node_network,
-            (self.address.ip(), PROBE_PORT).into(),
-            "/",
-        )
+        http_get(&self.node_network, (self.address.ip(), PROBE_PORT).into(), "/")
     }
 
     pub(crate) fn member_metrics(&self) -> Result<String> {
@@ -199,11 +178,7 @@ impl Application {
         let started = Instant::now();
         self.client.wait_until_it_reaches(self.servers[0].address);
         self.client.wait_until_it_reaches(self.service);
-        println!(
-            "{phase}: {} responds after {:?}",
-            self.group,
-            started.elapsed()
-        );
+        println!("{phase}: {} responds after {:?}", self.group, started.elapsed());
     }
 }
 
@@ -225,20 +200,13 @@ impl<'a> Fixture<'a> {
         let group = group_manifest("wan", 1).replace(&by_address, "between: Members");
         create(&namespace, &group);
         add_node_group_member(&namespace, "");
-        namespace
-            .wait_for_group_ready("wan", TIMEOUT)
-            .expect("served");
+        namespace.wait_for_group_ready("wan", TIMEOUT).expect("served");
         let groups = ["on-nodes", "wan"];
         groups.iter().for_each(|it| apply_pods(&namespace, it));
         let [on_node, with_sidecars] = groups.map(|it| Application::attach(&namespace, it));
         let key_servers = namespace.json(&["pods", "-l", "getvpn.dev/role=key-server"]);
         let key_server = key_servers.and_then(|it| parse_pod_ip(&it["items"][0]));
-        Self {
-            on_node,
-            with_sidecars,
-            key_server: key_server.expect("a key server"),
-            namespace,
-        }
+        Self { on_node, with_sidecars, key_server: key_server.expect("a key server"), namespace }
     }
 
     pub(crate) fn copies(&self) -> [&Application; 2] {
@@ -249,12 +217,8 @@ impl<'a> Fixture<'a> {
         let capture = ClusterCapture::start(self.namespace.cluster, &*NODES).expect("a capture");
         for copy in self.copies() {
             capture.add_members([copy.service.ip()]);
-            capture.add_members(
-                copy.servers
-                    .iter()
-                    .chain([&copy.client])
-                    .map(|it| it.address.ip()),
-            );
+            capture
+                .add_members(copy.servers.iter().chain([&copy.client]).map(|it| it.address.ip()));
         }
         capture
     }
@@ -262,15 +226,9 @@ impl<'a> Fixture<'a> {
     /// Checks that no packet was unencrypted, and that the kubelet restarted no server.
     pub(crate) fn check(&self, capture: ClusterCapture) {
         let counts = capture.finish().expect("a complete capture");
-        assert!(
-            counts.esp > 0 && counts.plaintext + counts.canary == 0,
-            "{counts:?}"
-        );
+        assert!(counts.esp > 0 && counts.plaintext + counts.canary == 0, "{counts:?}");
         for copy in self.copies() {
-            let pod = self
-                .namespace
-                .json(&["pod", &copy.servers[0].name])
-                .expect("a pod");
+            let pod = self.namespace.json(&["pod", &copy.servers[0].name]).expect("a pod");
             assert_eq!(pod["status"]["containerStatuses"][0]["restartCount"], 0);
         }
     }
@@ -279,9 +237,7 @@ impl<'a> Fixture<'a> {
     pub(crate) fn terminate_client(&self) -> OnDrop<'_> {
         let name = &self.on_node.client.name;
         let pod = self.namespace.json(&["pod", name]);
-        let process = pod
-            .and_then(|it| find_pod_pid(&it, Some("probe")))
-            .expect("its process");
+        let process = pod.and_then(|it| find_pod_pid(&it, Some("probe"))).expect("its process");
         let delete = ["delete", "pod", name, "--wait=false", "--grace-period=3600"];
         self.namespace.kubectl(&delete).expect("deleted");
         OnDrop::new(move || send_signal(process, "-KILL"))
@@ -294,9 +250,7 @@ impl<'a> Fixture<'a> {
 
     pub(crate) fn wait_for_condition(&self, object: &str, condition: &str) {
         let flag = format!("--for=condition={condition}");
-        self.namespace
-            .kubectl(&["wait", &flag, object, "--timeout=200s"])
-            .expect(object);
+        self.namespace.kubectl(&["wait", &flag, object, "--timeout=200s"]).expect(object);
     }
 
     pub(crate) fn stop_operator(&self) -> OnDrop<'_> {
@@ -328,25 +282,15 @@ impl<'a> Fixture<'a> {
     }
 
     pub(crate) fn agents(&self, node: Option<&str>) -> Result<Vec<Value>> {
-        let list = [
-            "-n",
-            OPERATOR_NAMESPACE,
-            "pods",
-            "-l",
-            "getvpn.dev/role=node-agent",
-        ];
+        let list = ["-n", OPERATOR_NAMESPACE, "pods", "-l", "getvpn.dev/role=node-agent"];
         let mut pods = self.namespace.cluster.items(&list)?;
         pods.retain(|it| node.is_none_or(|node| it["spec"]["nodeName"] == node));
         Ok(pods)
     }
 
     pub(crate) fn agent_pid(&self, node: &str) -> i32 {
-        let agent = self
-            .agents(Some(node))
-            .and_then(|mut it| it.pop().context("no agent"));
-        agent
-            .and_then(|it| find_pod_pid(&it, Some("gm-sidecar")))
-            .expect("its process")
+        let agent = self.agents(Some(node)).and_then(|mut it| it.pop().context("no agent"));
+        agent.and_then(|it| find_pod_pid(&it, Some("gm-sidecar"))).expect("its process")
     }
 
     /// Sends datagrams between the client and the first `servers` servers on nodes while `disrupt` runs.
@@ -355,13 +299,7 @@ impl<'a> Fixture<'a> {
         let end = |pod: &Pod| (pod.network.name.clone(), pod.address.ip());
         let pairs = servers.iter().flat_map(|it| [(client, it), (it, client)]);
         let streams = pairs.zip(7000..).map(|((from, to), port)| {
-            let config = TrafficConfig {
-                from: end(from),
-                to: end(to),
-                port,
-                rate: 100,
-                size: 200,
-            };
+            let config = TrafficConfig { from: end(from), to: end(to), port, rate: 100, size: 200 };
             Traffic::start(&config).expect("traffic")
         });
         let streams = Vec::from_iter(streams);

@@ -24,9 +24,7 @@ type Volumes = BTreeMap<([String; 2], String), u64>;
 
 fn add(volumes: &mut Volumes, mut names: [&str; 2], verdict: &str, bytes: u64) {
     names.sort_unstable();
-    *volumes
-        .entry((names.map(str::to_owned), verdict.to_owned()))
-        .or_default() += bytes;
+    *volumes.entry((names.map(str::to_owned), verdict.to_owned())).or_default() += bytes;
 }
 
 fn run(cluster: &Cluster, arguments: &str) -> Result<String> {
@@ -38,17 +36,12 @@ fn run(cluster: &Cluster, arguments: &str) -> Result<String> {
 }
 
 fn read_volumes(cluster: &Cluster, names: &BTreeMap<IpAddr, String>) -> Result<Volumes> {
-    let (edges, mut volumes) = (
-        serde_json::from_str::<Value>(&run(cluster, "edges -A -o json")?)?,
-        Volumes::new(),
-    );
+    let (edges, mut volumes) =
+        (serde_json::from_str::<Value>(&run(cluster, "edges -A -o json")?)?, Volumes::new());
     for edge in edges["items"].as_array().context("no edges")? {
         let [client, server] = ["client", "server"]
             .map(|it| format!("{}/{}", edge[it]["namespace"], edge[it]["name"]).replace('"', ""));
-        if [&client, &server]
-            .iter()
-            .all(|name| names.values().any(|it| it == *name))
-        {
+        if [&client, &server].iter().all(|name| names.values().any(|it| it == *name)) {
             add(
                 &mut volumes,
                 [&client, &server],
@@ -75,18 +68,12 @@ fn capture(
             .filter(|it| frame.interface == index && it.destination == address);
         if let Some((peer, packet)) = packet.and_then(|it| Some((names.get(&it.source)?, it))) {
             let (verdict, bytes) = match (packet.protocol, packet.ports()) {
-                (protocol::UDP, Some((_, 4500))) => (
-                    "encrypted",
-                    packet.payload.len().saturating_sub(ESP_OVERHEAD),
-                ),
+                (protocol::UDP, Some((_, 4500))) => {
+                    ("encrypted", packet.payload.len().saturating_sub(ESP_OVERHEAD))
+                }
                 _ => ("plaintext", packet.payload.len() + 20),
             };
-            add(
-                &mut lock(&volumes),
-                [&names[&address], peer],
-                verdict,
-                bytes as u64,
-            );
+            add(&mut lock(&volumes), [&names[&address], peer], verdict, bytes as u64);
         }
         Ok(())
     })?)
@@ -96,13 +83,9 @@ pub(super) fn compare_with_capture(cluster: &Cluster, quickstart: &Quickstart<'_
     let file = concat!(env!("CARGO_TARGET_TMPDIR"), "/quickstart.html");
     quickstart.write_report(&Plugin::binary_path(), file.as_ref())?;
     let report = std::fs::read_to_string(file)?;
-    for expected in [
-        "AES256GCM",
-        "preset ClusterDNS",
-        "CA certificate",
-        "traffic key",
-        "not covered",
-    ] {
+    for expected in
+        ["AES256GCM", "preset ClusterDNS", "CA certificate", "traffic key", "not covered"]
+    {
         ensure!(report.contains(expected), "the report lacks {expected}");
     }
     run(cluster, "report --check -n shop")?;
@@ -111,19 +94,11 @@ pub(super) fn compare_with_capture(cluster: &Cluster, quickstart: &Quickstart<'_
     cluster.kubectl(&["label", "namespace", &outside.name, "getvpn.dev/injection-"])?;
     let pod = member_pod("scraper", "none", NODES[0], &["sleep", "3600"], "");
     Cluster::wait_for("the outsider", TIMEOUT, || outside.apply(&pod).map(Some))?;
-    outside.kubectl(&[
-        "wait",
-        "--for=condition=Ready",
-        "pod/scraper",
-        "--timeout=240s",
-    ])?;
+    outside.kubectl(&["wait", "--for=condition=Ready", "pod/scraper", "--timeout=240s"])?;
     let (mut names, mut pods) = (BTreeMap::new(), Vec::new());
-    for (namespace, workload) in [
-        ("front", "web"),
-        ("shop", "api"),
-        ("data", "db"),
-        ("monitoring", "scraper"),
-    ] {
+    for (namespace, workload) in
+        [("front", "web"), ("shop", "api"), ("data", "db"), ("monitoring", "scraper")]
+    {
         for pod in cluster
             .items(&["-n", namespace, "pods"])?
             .iter()
@@ -155,9 +130,7 @@ pub(super) fn compare_with_capture(cluster: &Cluster, quickstart: &Quickstart<'_
         &bypass.to_string(),
     ])?;
     Cluster::wait_for("the bypass", TIMEOUT, || {
-        Ok(run(cluster, "encrypt-status db-0 -n data")?
-            .contains("port 9000")
-            .then_some(()))
+        Ok(run(cluster, "encrypt-status db-0 -n data")?.contains("port 9000").then_some(()))
     })?;
 
     let captured = Arc::<Mutex<Volumes>>::default();
@@ -166,13 +139,9 @@ pub(super) fn compare_with_capture(cluster: &Cluster, quickstart: &Quickstart<'_
         .map(|(address, it)| capture(it, *address, names.clone(), captured.clone()))
         .collect::<Result<Vec<_>>>()?;
     // The application's own requests began before the capture, and are small beside these.
-    for (client, server, megabytes) in [
-        (web, api, 12),
-        (web, other_api, 8),
-        (api, db, 30),
-        (scraper, web, 1),
-        (scraper, db, 3),
-    ] {
+    for (client, server, megabytes) in
+        [(web, api, 12), (web, other_api, 8), (api, db, 30), (scraper, web, 1), (scraper, db, 3)]
+    {
         exchange(&client.1, server, megabytes)?;
     }
     for capture in captures {
@@ -184,18 +153,12 @@ pub(super) fn compare_with_capture(cluster: &Cluster, quickstart: &Quickstart<'_
         let counted = read_volumes(cluster, &names)?;
         // The kernel counts one header for each batch of segments, which is up to 5 % less.
         let agrees = counted.keys().eq(captured.keys())
-            && counted
-                .iter()
-                .all(|(key, it)| it.abs_diff(captured[key]) * 16 < captured[key]);
+            && counted.iter().all(|(key, it)| it.abs_diff(captured[key]) * 16 < captured[key]);
         ensure!(agrees, "counted {counted:?}, captured {captured:?}");
         println!("counted {counted:?}\ncaptured {captured:?}");
         Ok(Some(()))
     })?;
-    println!(
-        "{}{}",
-        run(cluster, "edges -A")?,
-        run(cluster, &format!("report -o {file}"))?
-    );
+    println!("{}{}", run(cluster, "edges -A")?, run(cluster, &format!("report -o {file}"))?);
     ensure!(
         run(cluster, "edges -n data")?.contains("bypass backup")
             && run(cluster, "exposure -n data")?.contains("bypass backup")
@@ -227,10 +190,7 @@ pub(super) fn compare_with_capture(cluster: &Cluster, quickstart: &Quickstart<'_
     let seen = Cluster::wait_for("the role", TIMEOUT, || {
         run(cluster, "edges -A -n data --as tenant").map(Some)
     })?;
-    ensure!(
-        seen.contains("data/db") && !seen.contains("front/web"),
-        "{seen}"
-    );
+    ensure!(seen.contains("data/db") && !seen.contains("front/web"), "{seen}");
     ensure!(run(cluster, "report -n data --as tenant -o json")?.contains("forbidden"));
     Ok(())
 }
@@ -246,10 +206,8 @@ fn exchange(
     let listener = testbed::namespace::run_in(&server.name, || {
         Ok(std::net::TcpListener::bind((*address, 9000)))
     })??;
-    let (client, server) = (
-        crate::load::connect(&client.name, listener.local_addr()?)?,
-        listener.accept()?.0,
-    );
+    let (client, server) =
+        (crate::load::connect(&client.name, listener.local_addr()?)?, listener.accept()?.0);
     for (mut from, mut to) in [(&client, &server), (&server, &client)].repeat(megabytes * 50) {
         from.set_nodelay(true)?;
         from.write_all(&[0; 10_000])?;

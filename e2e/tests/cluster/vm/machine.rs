@@ -20,9 +20,7 @@ pub(super) const TIMEOUT: Duration = Duration::from_secs(900);
 const KERNEL_OPTIONS: &str = "root=/dev/vda rw console=ttyS0 quiet mitigations=off cryptomgr.notests=1 tsc=reliable no_timer_check";
 
 pub(super) fn script(name: &str) -> PathBuf {
-    Path::new(env!("CARGO_MANIFEST_DIR"))
-        .join("tests/cluster/vm")
-        .join(name)
+    Path::new(env!("CARGO_MANIFEST_DIR")).join("tests/cluster/vm").join(name)
 }
 
 /// Returns the root directory that all machines start from. The first call takes minutes.
@@ -31,9 +29,7 @@ pub(super) fn install_debian(cluster: &Cluster) -> Result<PathBuf> {
     let root = cluster.paths.cache_dir_for("vm", &fs::read(&base)?);
     if !root.exists() {
         let partial = root.with_extension("partial");
-        run(Command::new("rm")
-            .args(["-rf", "--one-file-system"])
-            .arg(&partial))?;
+        run(Command::new("rm").args(["-rf", "--one-file-system"]).arg(&partial))?;
         run(Command::new(base).arg(&partial))?;
         fs::rename(&partial, &root)?;
     }
@@ -70,10 +66,7 @@ impl<'a> Vm<'a> {
         fs::write(root.join("etc/systemd/network/wire.network"), network)?;
         fs::write(root.join("etc/hostname"), name)?;
         prepare(&root)?;
-        run(Command::new("mkfs.ext4")
-            .arg("-d")
-            .args([&root, &disk])
-            .arg("4G"))?;
+        run(Command::new("mkfs.ext4").arg("-d").args([&root, &disk]).arg("4G"))?;
         fs::remove_dir_all(&root)?;
 
         let tap = format!("ip tuntap add {name} mode tap; ip link set {name} master wire up");
@@ -87,18 +80,9 @@ impl<'a> Vm<'a> {
         )
         .args(["-serial", &format!("file:{}", console.display())])
         .args(["-serial", &format!("unix:{},server=on", socket.display())])
-        .args([
-            "-drive",
-            &format!("file={},format=raw,if=virtio,cache=unsafe", disk.display()),
-        ])
-        .args([
-            "-netdev",
-            &format!("tap,id=wire,ifname={name},script=no,downscript=no"),
-        ])
-        .args([
-            "-device",
-            &format!("virtio-net-pci,netdev=wire,mac={mac},romfile="),
-        ])
+        .args(["-drive", &format!("file={},format=raw,if=virtio,cache=unsafe", disk.display())])
+        .args(["-netdev", &format!("tap,id=wire,ifname={name},script=no,downscript=no")])
+        .args(["-device", &format!("virtio-net-pci,netdev=wire,mac={mac},romfile=")])
         .arg("-kernel")
         .arg(base.join("vmlinuz"))
         .arg("-initrd")
@@ -106,18 +90,11 @@ impl<'a> Vm<'a> {
         .args(["-append", KERNEL_OPTIONS]);
         let qemu = Daemon::start(&mut qemu, &directory.path().join("qemu.log"))?;
         let shell = Cluster::wait_for("QEMU's serial port", Duration::from_secs(60), || {
-            Ok(Some(
-                UnixStream::connect(&socket).with_context(|| qemu.log_tail())?,
-            ))
+            Ok(Some(UnixStream::connect(&socket).with_context(|| qemu.log_tail())?))
         })?;
         shell.set_read_timeout(Some(TIMEOUT))?;
-        let mut vm = Self {
-            cluster,
-            name,
-            shell: BufReader::new(shell),
-            qemu,
-            _directory: directory,
-        };
+        let mut vm =
+            Self { cluster, name, shell: BufReader::new(shell), qemu, _directory: directory };
         vm.wait_for_boot()?;
         Ok(vm)
     }
@@ -139,11 +116,7 @@ impl<'a> Vm<'a> {
         self.read_result()?;
         let state =
             self.sh("systemctl is-system-running --wait || systemctl --failed --no-legend")?;
-        println!(
-            "{} is up after {:.0?}: {state}",
-            self.name,
-            started.elapsed()
-        );
+        println!("{} is up after {:.0?}: {state}", self.name, started.elapsed());
         Ok(())
     }
 
@@ -160,11 +133,7 @@ impl<'a> Vm<'a> {
             );
             let line = String::from_utf8_lossy(&bytes);
             if let Some((_, status)) = line.split_once("@status ") {
-                ensure!(
-                    status.trim() == "0",
-                    "{}: exit status {status}{output}",
-                    self.name
-                );
+                ensure!(status.trim() == "0", "{}: exit status {status}{output}", self.name);
                 return Ok(output.trim().to_owned());
             }
             output += &line;
@@ -178,10 +147,6 @@ impl Drop for Vm<'_> {
             let journal = self.sh("journalctl --boot --no-pager --lines 60 | cut -c 1-250");
             println!("{}: {journal:?}", self.name);
         }
-        drop(run_on(
-            self.cluster,
-            "control",
-            &format!("ip link delete {}", self.name),
-        ));
+        drop(run_on(self.cluster, "control", &format!("ip link delete {}", self.name)));
     }
 }

@@ -58,20 +58,16 @@ fn each_fault_fires_only_its_expected_alerts() {
         "GetVpnMembersUnregistered of 1234",
         "GetVpnRekeyUnacknowledged of main",
     ];
-    prometheus.wait_for_alerts(
-        &rig,
-        &[&member_alerts[..], &["GetVpnClearTraffic of m-1"]].concat(),
-    );
+    prometheus
+        .wait_for_alerts(&rig, &[&member_alerts[..], &["GetVpnClearTraffic of m-1"]].concat());
     drop(plaintext_sender);
 
     let (primary, _) = rig.primary().expect("a primary");
     let servers = rig.lab.key_servers().map(|node| node.name.clone());
     let secondaries: Vec<String> = servers.filter(|name| *name != primary).collect();
     rig.kill(&secondaries[0]).expect("killed");
-    prometheus.wait_for_alerts(
-        &rig,
-        &[&member_alerts[..], &["GetVpnQuorumAtRisk of main"]].concat(),
-    );
+    prometheus
+        .wait_for_alerts(&rig, &[&member_alerts[..], &["GetVpnQuorumAtRisk of main"]].concat());
     rig.kill(&secondaries[1]).expect("killed");
     let no_primary_alerts = [&member_alerts[..], &["GetVpnNoPrimary of main"]].concat();
     prometheus.wait_for_alerts(&rig, &no_primary_alerts);

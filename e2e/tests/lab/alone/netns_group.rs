@@ -15,11 +15,7 @@ use testbed::network::{self, PartitionScope};
 const TIMEOUT: Duration = Duration::from_secs(120);
 
 fn ci_or_full(ci: u32, full: u32) -> u32 {
-    if std::env::var_os("GETVPN_FULL").is_some() {
-        full
-    } else {
-        ci
-    }
+    if std::env::var_os("GETVPN_FULL").is_some() { full } else { ci }
 }
 
 /// Returns the test traffic rate in packets per second. It is far below what unoptimised builds
@@ -43,26 +39,17 @@ fn twenty_members_reach_each_other_without_plaintext() {
     // members.
     let spis = |name: &str| -> Vec<String> {
         let status = rig.member_status(name).expect("status");
-        let keys = status["groups"][0]["trafficKeys"]
-            .as_array()
-            .expect("keys")
-            .clone();
-        keys.iter()
-            .map(|key| key["spi"].as_str().expect("SPI").to_owned())
-            .collect()
+        let keys = status["groups"][0]["trafficKeys"].as_array().expect("keys").clone();
+        keys.iter().map(|key| key["spi"].as_str().expect("SPI").to_owned()).collect()
     };
     let first = spis("m-1");
     assert_eq!(first.len(), 2, "the current key and the staged one");
     for node in rig.members() {
         assert_eq!(spis(&node.name), first, "{}", node.name);
         // There is no per-peer interface either: only `eth0`, loopback and a single TUN device.
-        let links = rig
-            .run(&node.name, &["ip", "-brief", "link"])
-            .expect("links");
-        let mut names: Vec<&str> = links
-            .lines()
-            .filter_map(|line| line.split(['@', ' ']).next())
-            .collect();
+        let links = rig.run(&node.name, &["ip", "-brief", "link"]).expect("links");
+        let mut names: Vec<&str> =
+            links.lines().filter_map(|line| line.split(['@', ' ']).next()).collect();
         names.sort_unstable();
         assert_eq!(names, ["eth0", "getvpn0", "lo"], "{}", node.name);
     }
@@ -77,16 +64,11 @@ fn rekeys_under_traffic_lose_nothing() {
     let rig = Rig::up(&example_path("quickstart.yaml"), "rekeys", Some(3)).expect("lab");
     let registrations = rig.registrations().expect("status");
     let watch = rig.start_audit().expect("capture");
-    let traffic = rig
-        .start_traffic("m-1", "m-2", packet_rate())
-        .expect("traffic");
+    let traffic = rig.start_traffic("m-1", "m-2", packet_rate()).expect("traffic");
     let rounds = ci_or_full(10, 100);
     for round in 0..rounds {
         // Every fifth rekey also replaces the staged keys, and every seventh replaces the KEK.
-        let request = RekeyRequest {
-            replace: round % 5 == 4,
-            key_encryption_key: round % 7 == 6,
-        };
+        let request = RekeyRequest { replace: round % 5 == 4, key_encryption_key: round % 7 == 6 };
         rig.rekey_and_wait(&request).expect("rekey");
     }
     let report = traffic.stop().expect("traffic");
@@ -117,10 +99,9 @@ impl PrimaryFailure {
         match self {
             Self::Killed => rig.kill(name),
             Self::Frozen => rig.send_signal(name, Signal::SIGSTOP),
-            Self::Partitioned => Ok(network::add_partition(
-                &rig.lab.name,
-                PartitionScope::Node(name),
-            )?),
+            Self::Partitioned => {
+                Ok(network::add_partition(&rig.lab.name, PartitionScope::Node(name))?)
+            }
         }
     }
 
@@ -142,24 +123,17 @@ fn failover_elects_highest_priority_survivor_without_packet_loss() {
     let admin = LabAdminClient::new(&rig.lab.name).expect("administrator");
     let registrations = rig.registrations().expect("status");
     let watch = rig.start_audit().expect("capture");
-    let traffic = rig
-        .start_traffic("m-1", "m-2", packet_rate())
-        .expect("traffic");
+    let traffic = rig.start_traffic("m-1", "m-2", packet_rate()).expect("traffic");
     for round in 0..ci_or_full(3, 20) {
         let failure = PrimaryFailure::ALL[round as usize % 3];
         let (old_primary, _) = rig.primary().expect("primary");
-        let survivors = rig
-            .lab
-            .key_servers()
-            .filter(|node| node.name != old_primary);
+        let survivors = rig.lab.key_servers().filter(|node| node.name != old_primary);
         let next = survivors.max_by_key(|node| node.priority).expect("others");
         let next = next.clone();
         failure.inject(&rig, &old_primary).expect("lost");
         Rig::wait_for(&format!("{} to lead", next.name), TIMEOUT, || {
             let status = admin.fetch_status(&next);
-            Ok(status
-                .is_ok_and(|status| status.role == ServerRole::Primary)
-                .then_some(()))
+            Ok(status.is_ok_and(|status| status.role == ServerRole::Primary).then_some(()))
         })
         .expect("the survivor with the highest priority becomes primary");
         let accepted = rig.rekey_and_wait(&RekeyRequest::default());
@@ -171,10 +145,7 @@ fn failover_elects_highest_priority_survivor_without_packet_loss() {
     // Print the packet and drop counters to help diagnose any loss.
     for name in ["m-1", "m-2"] {
         let state = rig.member_status(name).expect("status");
-        println!(
-            "{name}: {} {} {}",
-            state["packets"], state["drops"], state["guard"]["drops"]
-        );
+        println!("{name}: {} {} {}", state["packets"], state["drops"], state["guard"]["drops"]);
     }
     assert_eq!(report.lost(), 0, "{report:?}");
     assert!(audit.has_passed_audit(), "{audit:?}");
@@ -191,13 +162,9 @@ fn killed_member_leaks_nothing_and_restarts_with_new_sender_id() {
     let mut rig = Rig::up(&example_path("quickstart.yaml"), "memberkill", Some(2)).expect("lab");
     let before = rig.member_status("m-1").expect("status")["groups"][0]["senderID"].clone();
     let watch = rig.start_audit().expect("capture");
-    let traffic = rig
-        .start_traffic("m-1", "m-2", packet_rate())
+    let traffic = rig.start_traffic("m-1", "m-2", packet_rate()).expect("traffic");
+    Rig::wait_for("traffic", TIMEOUT, || Ok((traffic.received() > 1_000).then_some(())))
         .expect("traffic");
-    Rig::wait_for("traffic", TIMEOUT, || {
-        Ok((traffic.received() > 1_000).then_some(()))
-    })
-    .expect("traffic");
     rig.kill("m-1").expect("kill");
     let start = Instant::now();
     rig.heal("m-1").expect("heal");
@@ -230,21 +197,15 @@ fn evicted_member_cannot_decrypt_new_traffic_and_others_lose_nothing() {
             .sum()
     };
     let registrations = remaining_registrations();
-    let remaining_traffic = rig
-        .start_traffic("m-1", "m-2", packet_rate())
-        .expect("traffic");
+    let remaining_traffic = rig.start_traffic("m-1", "m-2", packet_rate()).expect("traffic");
     let evicted_traffic = rig.start_traffic("m-3", "m-4", 1_000).expect("traffic");
-    Rig::wait_for("traffic", TIMEOUT, || {
-        Ok((evicted_traffic.received() > 500).then_some(()))
-    })
-    .expect("traffic");
+    Rig::wait_for("traffic", TIMEOUT, || Ok((evicted_traffic.received() > 500).then_some(())))
+        .expect("traffic");
     let old = rig.active_spi("m-1").expect("status");
     let start = Instant::now();
     rig.evict("m-4").expect("evict");
-    Rig::wait_for("a new key", TIMEOUT, || {
-        Ok((rig.active_spi("m-3")? != old).then_some(()))
-    })
-    .expect("new key");
+    Rig::wait_for("a new key", TIMEOUT, || Ok((rig.active_spi("m-3")? != old).then_some(())))
+        .expect("new key");
     let switched = start.elapsed();
     let sent = evicted_traffic.sent();
     Rig::wait_for("traffic with the new key", TIMEOUT, || {

@@ -14,18 +14,13 @@ fn without_key_servers_traffic_flows_until_staged_key_expires() {
     let rig = e2e::rig::up_scaled("quickstart.yaml", "silence", Some(2), "0.004").expect("lab");
     let watch = rig.start_audit().expect("capture");
     let traffic = rig.start_traffic("m-1", "m-2", 1_000).expect("traffic");
-    Rig::wait_for("traffic", TIMEOUT, || {
-        Ok((traffic.received() > 100).then_some(()))
-    })
-    .expect("traffic");
+    Rig::wait_for("traffic", TIMEOUT, || Ok((traffic.received() > 100).then_some(())))
+        .expect("traffic");
     // Wait until the middle of a key's lifetime. Right after a rollover, the next key may not have
     // reached the members yet.
     let has_staged_key = |name: &str| -> anyhow::Result<bool> {
         let status = rig.member_status(name)?;
-        let mut keys = status["groups"][0]["trafficKeys"]
-            .as_array()
-            .into_iter()
-            .flatten();
+        let mut keys = status["groups"][0]["trafficKeys"].as_array().into_iter().flatten();
         Ok(keys.any(|key| key["activatesInSeconds"].as_f64() > Some(8.0)))
     };
     Rig::wait_for("members to hold the next key", TIMEOUT, || {
@@ -35,9 +30,11 @@ fn without_key_servers_traffic_flows_until_staged_key_expires() {
     let first = rig.active_spi("m-1").expect("status");
     rig.kill_key_servers().expect("kill");
     // The staged key becomes active even though no key server is running.
-    Rig::wait_for("the staged key", TIMEOUT, || {
-        Ok((rig.active_spi("m-1")? != first).then_some(()))
-    })
+    Rig::wait_for(
+        "the staged key",
+        TIMEOUT,
+        || Ok((rig.active_spi("m-1")? != first).then_some(())),
+    )
     .expect("staged");
     // Some packets are always in flight, so allow a small difference between sent and received.
     Rig::wait_for("traffic under the staged key", TIMEOUT, || {
@@ -61,14 +58,10 @@ fn without_key_servers_traffic_flows_until_staged_key_expires() {
     })
     .expect("traffic");
     // Poll, because sent packets may still be queued for the member.
-    Rig::wait_for(
-        "drops to be counted as no_security_association",
-        TIMEOUT,
-        || {
-            let dropped = rig.member_status("m-1")?["drops"]["no_security_association"].as_u64();
-            Ok((dropped >= Some(1_000)).then_some(()))
-        },
-    )
+    Rig::wait_for("drops to be counted as no_security_association", TIMEOUT, || {
+        let dropped = rig.member_status("m-1")?["drops"]["no_security_association"].as_u64();
+        Ok((dropped >= Some(1_000)).then_some(()))
+    })
     .expect("drops");
     let report = traffic.stop().expect("traffic");
     let audit = watch.finish().expect("capture");

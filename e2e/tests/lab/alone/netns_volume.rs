@@ -17,10 +17,7 @@ fn volume_limit_triggers_early_rekey_without_packet_loss() {
         "    lifetimeSeconds: 3600\n",
         "    lifetimeSeconds: 600\n    lifetimeKilobytes: 2560\n",
     );
-    assert_ne!(
-        limited, text,
-        "the example must contain lifetimeSeconds: 3600"
-    );
+    assert_ne!(limited, text, "the example must contain lifetimeSeconds: 3600");
     let limited = limited.replace("  rekey:\n", "  rekey:\n    leadTimeSeconds: 30\n");
     let rig = Rig::up_from_yaml(&limited, "volume", Some(4)).expect("lab");
     let watch = rig.start_audit().expect("capture");
@@ -41,10 +38,8 @@ fn volume_limit_triggers_early_rekey_without_packet_loss() {
         Ok((rig.active_spi("m-3")? != second).then_some(()))
     })
     .expect("another key by volume");
-    let (heavy_traffic, light_traffic) = (
-        heavy_traffic.stop().expect("traffic"),
-        light_traffic.stop().expect("traffic"),
-    );
+    let (heavy_traffic, light_traffic) =
+        (heavy_traffic.stop().expect("traffic"), light_traffic.stop().expect("traffic"));
     let audit = watch.finish().expect("capture");
     println!("{heavy_traffic:?}; {light_traffic:?}");
     assert_eq!(heavy_traffic.lost(), 0, "{heavy_traffic:?}");

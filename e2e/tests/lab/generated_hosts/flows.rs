@@ -57,9 +57,8 @@ impl Flow {
         };
         let destination = SocketAddr::new(self.destination, port);
         let open = |netns| -> Result<Socket> {
-            let socket = run_in(netns, || {
-                Ok(Socket::new(Domain::for_address(destination), kind, None))
-            })??;
+            let socket =
+                run_in(netns, || Ok(Socket::new(Domain::for_address(destination), kind, None)))??;
             socket.set_reuse_address(true)?;
             socket.set_read_timeout(Some(timeout))?;
             Ok(socket)
@@ -71,9 +70,7 @@ impl Flow {
             Protocol::NatTraversal => client.bind(&SocketAddr::from(([0; 4], port)).into())?,
             _ => {}
         }
-        client
-            .connect_timeout(&destination.into(), timeout)
-            .context("connect")?;
+        client.connect_timeout(&destination.into(), timeout).context("connect")?;
         client.write_all(&PAYLOAD).context("send")?;
         let mut buffer = [0; PAYLOAD.len()];
         let source = if kind == Type::STREAM {

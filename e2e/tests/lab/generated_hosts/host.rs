@@ -64,25 +64,18 @@ impl GeneratedHost {
 
     fn run(&self, line: &str, guest: &str) -> anyhow::Result<String> {
         let mut shell = processes::build_netns_command(&self.netns.0, "sh");
-        shell.current_dir(concat!(
-            env!("CARGO_MANIFEST_DIR"),
-            "/tests/lab/generated_hosts"
-        ));
+        shell.current_dir(concat!(env!("CARGO_MANIFEST_DIR"), "/tests/lab/generated_hosts"));
         shell.env("CORE", &self.core_netns).env("GUEST", guest);
-        Ok(processes::run(
-            shell.args(["-euxc", &format!(". ./features.sh; {line}")]),
-        )?)
+        Ok(processes::run(shell.args(["-euxc", &format!(". ./features.sh; {line}")]))?)
     }
 
     /// Installs the feature, or removes it if it is installed.
     pub(super) fn toggle(&mut self, feature: &'static str) {
         if let Some(guest) = self.features.remove(feature) {
-            self.run(&format!("{feature} del"), &guest.0)
-                .expect(feature);
+            self.run(&format!("{feature} del"), &guest.0).expect(feature);
         } else {
             let guest = Host::new(&format!("generated-{feature}"));
-            self.run(&format!("{feature} add"), &guest.0)
-                .expect(feature);
+            self.run(&format!("{feature} add"), &guest.0).expect(feature);
             self.features.insert(feature, guest);
         }
     }
@@ -98,17 +91,10 @@ impl GeneratedHost {
             first_port: 20_000,
         };
         let outbound = |client, family: usize| {
-            [
-                flow(client, peer, PEER[family]),
-                flow(client, core, OUTSIDE[family]),
-            ]
+            [flow(client, peer, PEER[family]), flow(client, core, OUTSIDE[family])]
         };
-        let mut paths = [
-            outbound(host, 0),
-            outbound(host, 1),
-            HOST.map(|it| flow(peer, host, it)),
-        ]
-        .concat();
+        let mut paths =
+            [outbound(host, 0), outbound(host, 1), HOST.map(|it| flow(peer, host, it))].concat();
         paths.push(flow(peer, host, "10.21.0.2"));
         let mut flows = Vec::new();
         for (&feature, Host(guest)) in &self.features {
@@ -121,14 +107,12 @@ impl GeneratedHost {
                 paths.extend(outbound(guest, 0));
             }
             match feature {
-                "docker" => paths.extend([
-                    published("172.17.0.2", 10_000),
-                    flow(host, guest, "172.17.0.2"),
-                ]),
-                "podman" => paths.extend([
-                    published("10.88.0.2", 15_000),
-                    flow(host, guest, "10.88.0.2"),
-                ]),
+                "docker" => {
+                    paths.extend([published("172.17.0.2", 10_000), flow(host, guest, "172.17.0.2")])
+                }
+                "podman" => {
+                    paths.extend([published("10.88.0.2", 15_000), flow(host, guest, "10.88.0.2")])
+                }
                 "site" => {
                     paths.extend(outbound(guest, 1));
                     paths.extend(["10.22.0.2", "fd00:122::2"].map(|it| flow(peer, guest, it)));
@@ -151,10 +135,8 @@ impl GeneratedHost {
         }
         for path in paths {
             flows.extend(
-                [Protocol::Tcp, Protocol::Udp, Protocol::Icmp].map(|protocol| Flow {
-                    protocol,
-                    ..path.clone()
-                }),
+                [Protocol::Tcp, Protocol::Udp, Protocol::Icmp]
+                    .map(|protocol| Flow { protocol, ..path.clone() }),
             );
         }
         flows

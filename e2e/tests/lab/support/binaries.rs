@@ -5,14 +5,10 @@ use std::process::Command;
 
 pub(crate) fn binary_path(name: &str) -> PathBuf {
     let test_binary = std::env::current_exe().expect("the path of the test binary");
-    let default_path = test_binary
-        .parent()
-        .and_then(Path::parent)
-        .expect("target directory")
-        .join(name);
-    std::env::var_os("GETVPN_BIN_DIR").map_or(default_path, |directory| {
-        PathBuf::from(directory).join(name)
-    })
+    let default_path =
+        test_binary.parent().and_then(Path::parent).expect("target directory").join(name);
+    std::env::var_os("GETVPN_BIN_DIR")
+        .map_or(default_path, |directory| PathBuf::from(directory).join(name))
 }
 
 /// Runs `command`. Returns its exit code and its stdout followed by its stderr.

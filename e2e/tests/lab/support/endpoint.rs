@@ -56,10 +56,7 @@ end!(gdoi::initiator::Initiator, gdoi::initiator::Event);
 end!(gdoi::responder::Responder, gdoi::responder::Event);
 
 pub(crate) fn unix_time() -> u64 {
-    SystemTime::now()
-        .duration_since(SystemTime::UNIX_EPOCH)
-        .expect("after 1970")
-        .as_secs()
+    SystemTime::now().duration_since(SystemTime::UNIX_EPOCH).expect("after 1970").as_secs()
 }
 
 /// Passes datagrams between `endpoint` and `sockets` until `on_event` returns `Break`, and returns
@@ -75,9 +72,7 @@ pub(crate) fn run_until<E: Endpoint, T>(
     let deadline = Instant::now() + EVENT_TIMEOUT;
     let mut other_events = Vec::new();
     for socket in sockets {
-        socket
-            .set_read_timeout(Some(Duration::from_millis(5)))
-            .expect("a timeout");
+        socket.set_read_timeout(Some(Duration::from_millis(5))).expect("a timeout");
     }
     let mut buffer = vec![0; 65_536];
     loop {
@@ -121,8 +116,6 @@ fn send_all<E: Endpoint>(endpoint: &mut E, sockets: &[UdpSocket]) {
             .iter()
             .find(|socket| socket.local_addr().expect("bound") == transmit.local)
             .expect("a socket bound to the source address");
-        socket
-            .send_to(&transmit.payload, transmit.remote)
-            .expect("the link is up");
+        socket.send_to(&transmit.payload, transmit.remote).expect("the link is up");
     }
 }

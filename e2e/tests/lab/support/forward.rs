@@ -29,18 +29,14 @@ impl PortForward {
                     return;
                 }
                 // If the target is not listening, close the client connection without a response.
-                if let Ok(far) = run_in_netns(&far, move || {
-                    TcpStream::connect((Ipv4Addr::LOCALHOST, port))
-                }) {
+                if let Ok(far) =
+                    run_in_netns(&far, move || TcpStream::connect((Ipv4Addr::LOCALHOST, port)))
+                {
                     spawn_relay(near, far);
                 }
             }
         });
-        Self {
-            namespace: near.to_owned(),
-            address,
-            stopped,
-        }
+        Self { namespace: near.to_owned(), address, stopped }
     }
 
     /// Returns the address on which the proxy listens.
@@ -54,9 +50,7 @@ impl Drop for PortForward {
         self.stopped.store(true, Ordering::Relaxed);
         let address = self.address;
         // Connect once to wake the accept loop, so that it sees the stop flag.
-        drop(run_in_netns(&self.namespace, move || {
-            TcpStream::connect(address)
-        }));
+        drop(run_in_netns(&self.namespace, move || TcpStream::connect(address)));
     }
 }
 

@@ -60,14 +60,8 @@ pub(crate) fn build_rekey(signer: &dyn Signer, fragment_size: usize) -> Vec<Vec<
         spi: REKEY_SPI,
         message_id: MESSAGE_ID,
         gsa: Some(&gsa),
-        keys: KeyUpdate {
-            data: vec![(NEW_SPI, &key)],
-            ..KeyUpdate::default()
-        },
-        deletes: &[Delete::Data {
-            protocol: ProtocolId::ESP,
-            spis: vec![OLD_SPI],
-        }],
+        keys: KeyUpdate { data: vec![(NEW_SPI, &key)], ..KeyUpdate::default() },
+        deletes: &[Delete::Data { protocol: ProtocolId::ESP, spis: vec![OLD_SPI] }],
         notifies: &[],
     };
     let cipher = AeadAlgorithm::from_id(EncryptionId::AES_GCM_16, Some(256)).expect("a cipher");

@@ -20,9 +20,7 @@ impl Host {
 
 impl Drop for Host {
     fn drop(&mut self) {
-        let _ = Command::new("ip")
-            .args(["netns", "delete", &self.0])
-            .status();
+        let _ = Command::new("ip").args(["netns", "delete", &self.0]).status();
     }
 }
 
@@ -35,10 +33,7 @@ pub(crate) fn run_on_node(rig: &Rig, node: &str, line: &str) {
 /// Runs a command line on a host.
 pub(crate) fn run_on_host(host: &Host, line: &str) {
     let args = line.split(' ');
-    let output = Command::new("ip")
-        .args(["netns", "exec", &host.0])
-        .args(args)
-        .output();
+    let output = Command::new("ip").args(["netns", "exec", &host.0]).args(args).output();
     let output = output.expect("ip");
     assert!(output.status.success(), "{line}: {output:?}");
 }

@@ -38,19 +38,10 @@ impl VethLink {
     /// Creates both network namespaces and the veth pair.
     pub(crate) fn create() -> Self {
         static SERIAL: AtomicU32 = AtomicU32::new(0);
-        let name = format!(
-            "interop-{}-{}",
-            std::process::id(),
-            SERIAL.fetch_add(1, Ordering::Relaxed)
-        );
-        let link = Self {
-            our_netns: format!("{name}-a"),
-            peer_netns: format!("{name}-b"),
-        };
-        let Self {
-            our_netns,
-            peer_netns,
-        } = &link;
+        let name =
+            format!("interop-{}-{}", std::process::id(), SERIAL.fetch_add(1, Ordering::Relaxed));
+        let link = Self { our_netns: format!("{name}-a"), peer_netns: format!("{name}-b") };
+        let Self { our_netns, peer_netns } = &link;
         run_ip(&format!("netns add {our_netns}"));
         run_ip(&format!("netns add {peer_netns}"));
         run_ip(&format!(
@@ -72,14 +63,8 @@ impl VethLink {
     /// Puts the side with `address` behind a NAT: adds [`PRIVATE_ADDRESS`] there and source-NATs
     /// its UDP packets to `address`.
     pub(crate) fn enable_nat(&self, address: IpAddr) {
-        let namespace = if address == OUR_ADDRESS {
-            &self.our_netns
-        } else {
-            &self.peer_netns
-        };
-        run_ip(&format!(
-            "-n {namespace} address add {PRIVATE_ADDRESS}/32 dev lo"
-        ));
+        let namespace = if address == OUR_ADDRESS { &self.our_netns } else { &self.peer_netns };
+        run_ip(&format!("-n {namespace} address add {PRIVATE_ADDRESS}/32 dev lo"));
         run_ip(&format!(
             "netns exec {namespace} nft add table ip nat ; \
              add chain ip nat out {{ type nat hook postrouting priority 100 ; }} ; \
@@ -103,17 +88,12 @@ impl VethLink {
 impl Drop for VethLink {
     fn drop(&mut self) {
         for namespace in [&self.our_netns, &self.peer_netns] {
-            let _ = Command::new("ip")
-                .args(["netns", "delete", namespace])
-                .status();
+            let _ = Command::new("ip").args(["netns", "delete", namespace]).status();
         }
     }
 }
 
 fn run_ip(arguments: &str) {
-    let status = Command::new("ip")
-        .args(arguments.split(' '))
-        .status()
-        .expect("ip is installed");
+    let status = Command::new("ip").args(arguments.split(' ')).status().expect("ip is installed");
     assert!(status.success(), "ip {arguments}: {status}");
 }

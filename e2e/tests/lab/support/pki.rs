@@ -44,10 +44,8 @@ pub(crate) struct IssuedCertificate {
 impl TestCa {
     pub(crate) fn new() -> Self {
         let name = "authority of the interoperability tests";
-        let mut parameters = with_name_and_validity(
-            CertificateParams::new(Vec::new()).expect("parameters"),
-            name,
-        );
+        let mut parameters =
+            with_name_and_validity(CertificateParams::new(Vec::new()).expect("parameters"), name);
         parameters.is_ca = IsCa::Ca(BasicConstraints::Unconstrained);
         Self(
             CertifiedIssuer::self_signed(parameters, key_pair(KeyType::EcdsaP256))

@@ -73,20 +73,13 @@ impl Prometheus {
         let process = Command::new("ip")
             .args(["netns", "exec", &core, "prometheus"])
             .arg(format!("--config.file={}", file.display()))
-            .arg(format!(
-                "--storage.tsdb.path={}",
-                directory.path().join("data").display()
-            ))
+            .arg(format!("--storage.tsdb.path={}", directory.path().join("data").display()))
             .arg(format!("--web.listen-address={LISTEN_ADDRESS}"))
             .stdout(Stdio::null())
             .stderr(log)
             .spawn()
             .expect("Prometheus starts");
-        let this = Self {
-            process,
-            directory,
-            forwards,
-        };
+        let this = Self { process, directory, forwards };
         this.wait_for_result(rig, &format!("sum(up) == {}", this.forwards.len()));
         this
     }
@@ -136,10 +129,7 @@ impl Drop for Prometheus {
 
 /// Returns the scrape jobs that the alerts refer to, each with its node role and metrics port.
 fn scrape_jobs() -> [(&'static str, NodeRole, u16); 2] {
-    [
-        ("getvpn-key-servers", NodeRole::KeyServer, 9445),
-        ("getvpn-members", NodeRole::Member, 9446),
-    ]
+    [("getvpn-key-servers", NodeRole::KeyServer, 9445), ("getvpn-members", NodeRole::Member, 9446)]
 }
 
 fn scrape_target(node: &Node, forward: &PortForward) -> Value {
@@ -160,9 +150,7 @@ fn write_targets(directory: &Path, job: &str, targets: &[Value]) {
 
 fn query(rig: &Rig, expression: &str) -> anyhow::Result<Vec<Value>> {
     let server = format!("http://{LISTEN_ADDRESS}");
-    let command = [
-        "promtool", "query", "instant", "-o", "json", &server, expression,
-    ];
+    let command = ["promtool", "query", "instant", "-o", "json", &server, expression];
     Ok(serde_json::from_str(&rig.run("core", &command)?)?)
 }
 

@@ -19,10 +19,7 @@ impl RouterHost {
     pub(crate) fn attach(rig: &Rig, number: u16) -> Self {
         let (lab, node) = (&rig.lab.name, format!("r-{number}"));
         let addresses = NodeAddresses::for_member(200 + number);
-        let attachment = CoreRouterLink {
-            node: &node,
-            addresses,
-        };
+        let attachment = CoreRouterLink { node: &node, addresses };
         network::attach_node(lab, &attachment).expect("a network");
         Self::authorize(rig, lab.node_netns_name(&node), addresses.ipv4)
     }
@@ -53,13 +50,7 @@ impl RouterHost {
     /// Starts a GDOI member of group 200 on this host. It registers with the key server `server`.
     pub(crate) fn start_router(&self, rig: &Rig, server: &str) -> GdoiPeer {
         let server = rig.lab.node(server).expect("a key server").addresses.ipv4;
-        GdoiPeer::start_member(
-            &self.namespace,
-            self.address,
-            &server.to_string(),
-            200,
-            DEFAULT_PSK,
-        )
-        .expect("the GDOI peer starts")
+        GdoiPeer::start_member(&self.namespace, self.address, &server.to_string(), 200, DEFAULT_PSK)
+            .expect("the GDOI peer starts")
     }
 }

@@ -30,10 +30,7 @@ impl Transfer {
         });
         let (to, _) = listener.accept().expect("the connection is accepted");
         to.set_read_timeout(Some(IO_TIMEOUT)).expect("a timeout");
-        Self {
-            sender: from,
-            receiver: to,
-        }
+        Self { sender: from, receiver: to }
     }
 
     /// Sends one chunk and waits until all of it is received. Returns the elapsed time.
@@ -42,13 +39,8 @@ impl Transfer {
         let mut from = self.sender.try_clone().expect("a handle");
         // If the data never arrives, the writer thread exits when the connection is closed.
         let sender = std::thread::spawn(move || from.write_all(&[7; CHUNK_LEN]));
-        self.receiver
-            .read_exact(&mut vec![0; CHUNK_LEN])
-            .expect("the whole chunk is received");
-        sender
-            .join()
-            .expect("no panic")
-            .expect("the chunk is written");
+        self.receiver.read_exact(&mut vec![0; CHUNK_LEN]).expect("the whole chunk is received");
+        sender.join().expect("no panic").expect("the chunk is written");
         started.elapsed()
     }
 }

@@ -77,9 +77,7 @@ impl Receiver {
         if header.exchange != ExchangeType::GROUPKEY_PUSH || !header.is_encrypted() {
             return Err(PushError::Header);
         }
-        let index = self
-            .kek_index(header.cookies.spi())
-            .ok_or(PushError::UnknownSpi)?;
+        let index = self.kek_index(header.cookies.spi()).ok_or(PushError::UnknownSpi)?;
         let state = self.keks.get_mut(index).ok_or(PushError::UnknownSpi)?;
         if let Some((sequence, applied)) = state.last_applied
             && applied == sha256(&[message])
@@ -94,13 +92,9 @@ impl Receiver {
         let encrypted = message.get(HEADER_LENGTH..).unwrap_or_default();
         let decrypted = state.kek.key.decrypt(&state.kek.iv, encrypted);
         let bytes = decrypted.ok_or(PushError::Malformed)?;
-        let payloads = Payloads::parse(
-            header.next_payload,
-            &bytes,
-            HEADER_LENGTH,
-            TrailingBytes::Padding,
-        )
-        .map_err(|_| PushError::Malformed)?;
+        let payloads =
+            Payloads::parse(header.next_payload, &bytes, HEADER_LENGTH, TrailingBytes::Padding)
+                .map_err(|_| PushError::Malformed)?;
         let sequence = state.verify_rekey(&header, message.len(), &payloads)?;
         // Record the sequence number for replay detection now, because the signature is valid. Do
         // so even if the content is rejected below.
@@ -166,12 +160,7 @@ impl Receiver {
                 }
             },
         };
-        Ok(PushContent {
-            deletes,
-            policy,
-            keys,
-            new_kek,
-        })
+        Ok(PushContent { deletes, policy, keys, new_kek })
     }
 
     /// Applies a validated rekey to the KEK list. This step cannot fail.
@@ -252,9 +241,7 @@ impl KekState {
             .filter(|last| last.payload_type == PayloadType::SIGNATURE)
             .filter(|_| first == Some(PayloadType::SEQUENCE_NUMBER))
             .ok_or(PushError::Malformed)?;
-        let sequence = payloads
-            .sequence_number()
-            .map_err(|_| PushError::Malformed)?;
+        let sequence = payloads.sequence_number().map_err(|_| PushError::Malformed)?;
         if let Some(last) = self.last_sequence.filter(|last| sequence <= *last) {
             return Err(PushError::Replayed { sequence, last });
         }
@@ -267,8 +254,7 @@ impl KekState {
         let valid = lengths.into_iter().any(|length| {
             header.to_bytes(length).is_ok_and(|header| {
                 let parts: [&[u8]; 3] = [SIGNATURE_PREFIX, &header, signed];
-                self.signature_key
-                    .verify(self.signature_hash, &parts, signature.body())
+                self.signature_key.verify(self.signature_hash, &parts, signature.body())
             })
         });
         valid.then_some(sequence).ok_or(PushError::Signature)

@@ -48,10 +48,7 @@ fn certificate_auth_succeeds_with_every_proposal() {
         let mut config = member(router.clone());
         config.proposals = vec![proposal];
         let mut pair = pair(config, Some(server.clone()), 1);
-        assert_eq!(
-            pair.expect_registration().peer,
-            Identification::from_fqdn(SERVER)
-        );
+        assert_eq!(pair.expect_registration().peer, Identification::from_fqdn(SERVER));
         let request = &pair.requests[0];
         assert_eq!(request.identity, Identification::from_fqdn(ROUTER));
         let certificate = request.certificate.as_ref().expect("a certificate");
@@ -69,11 +66,7 @@ fn corruption_and_duplication_never_yield_a_wrong_identity() {
     let mut registered = 0;
     for seed in 0..40 {
         let mut pair = pair(member(router.clone()), Some(server.clone()), seed);
-        pair.link = Link {
-            duplicate_percent: 20,
-            corrupt_percent: 30,
-            ..Link::default()
-        };
+        pair.link = Link { duplicate_percent: 20, corrupt_percent: 30, ..Link::default() };
         registered += usize::from(matches!(pair.run_until_event(), Event::Registered(_)));
         let mut identities = pair.requests.iter().map(|request| &request.identity);
         let router = Identification::from_fqdn(ROUTER);
@@ -103,16 +96,10 @@ fn key_server_rejects_invalid_certificate_auth() {
         CertificateAuthError::Certificate(CertificateError::NameNotCovered { .. })
     ));
     let mismatched_cert = ca.issue(ROUTER, &rsa_key(), DAY);
-    assert_eq!(
-        auth_error(&name, mismatched_cert),
-        CertificateAuthError::InvalidSignature
-    );
+    assert_eq!(auth_error(&name, mismatched_cert), CertificateAuthError::InvalidSignature);
     let ecdsa_key = rcgen::KeyPair::generate().expect("a key pair");
     let ecdsa_cert = ca.issue(ROUTER, &ecdsa_key, DAY);
-    assert_eq!(
-        auth_error(&name, ecdsa_cert),
-        CertificateAuthError::UnsupportedKey
-    );
+    assert_eq!(auth_error(&name, ecdsa_cert), CertificateAuthError::UnsupportedKey);
 
     let router = ca.credentials(ROUTER, 10);
     let mut expired = pair(member(router.clone()), Some(server), 1);
@@ -121,10 +108,7 @@ fn key_server_rejects_invalid_certificate_auth() {
     let rejections = expired.rejections();
     let validated = rejections.iter().filter(|it| **it == "certificate");
     assert_eq!(validated.count(), 4.min(rejections.len()), "{rejections:?}");
-    assert_eq!(
-        rejection_reasons(member(router), None)[0],
-        RejectReason::NoCertificate
-    );
+    assert_eq!(rejection_reasons(member(router), None)[0], RejectReason::NoCertificate);
 }
 
 #[test]
@@ -134,10 +118,7 @@ fn member_rejects_key_server_with_wrong_identity_or_issuer() {
     let auth_error = |server: Credentials| {
         let mut pair = pair(member(router.clone()), Some(server), 1);
         let failed = pair.run_until_event();
-        assert!(
-            matches!(failed, Event::Failed(InitiatorError::KeyServerAuth(_))),
-            "{failed:?}"
-        );
+        assert!(matches!(failed, Event::Failed(InitiatorError::KeyServerAuth(_))), "{failed:?}");
         assert!(pair.requests.is_empty());
         pair.member.auth_error().expect("a reason").clone()
     };
@@ -148,8 +129,5 @@ fn member_rejects_key_server_with_wrong_identity_or_issuer() {
     let key = rsa_key();
     let untrusted = other.issue(SERVER, &key, DAY);
     let untrusted = ca.custom_credentials(Identification::from_fqdn(SERVER), &untrusted, &key);
-    assert!(matches!(
-        auth_error(untrusted),
-        CertificateAuthError::Certificate(_)
-    ));
+    assert!(matches!(auth_error(untrusted), CertificateAuthError::Certificate(_)));
 }

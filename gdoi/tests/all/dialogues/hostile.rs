@@ -32,11 +32,7 @@ fn corrupted_encrypted_messages_get_no_response() {
             corrupted[offset] ^= 0x10;
             fresh.inject_to_server(member_address(), &corrupted);
             fresh.drain_outputs();
-            assert_eq!(
-                fresh.wire.len(),
-                before,
-                "byte {offset} of message {number}"
-            );
+            assert_eq!(fresh.wire.len(), before, "byte {offset} of message {number}");
         }
         fresh.expect_registration();
     }
@@ -104,19 +100,10 @@ fn unencrypted_error_is_reported_but_does_not_abort() {
         notify_type: NotifyType::NO_PROPOSAL_CHOSEN,
         data: Vec::new(),
     };
-    let written = chain.push(PayloadType::NOTIFICATION, |writer| {
-        notification.write(writer)
-    });
+    let written = chain.push(PayloadType::NOTIFICATION, |writer| notification.write(writer));
     written.expect("fits");
-    let cookies = Cookies {
-        responder: IkeSpi([1; 8]),
-        ..header.cookies
-    };
-    let header = Header {
-        cookies,
-        exchange: ExchangeType::INFORMATIONAL,
-        ..header
-    };
+    let cookies = Cookies { responder: IkeSpi([1; 8]), ..header.cookies };
+    let header = Header { cookies, exchange: ExchangeType::INFORMATIONAL, ..header };
     pair.inject_to_member(&header.build_unencrypted_message(&chain).expect("fits"));
     assert!(!pair.member.is_closed());
     let initiator::Event::Failed(error) = pair.run_until_event() else {

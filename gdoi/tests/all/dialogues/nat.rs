@@ -44,10 +44,7 @@ fn register(
     let mut member = Initiator::new(config, member_address(), remote, now, entropy);
     let (mut seen_request, mut registered) = (None, false);
     while let Some(sent) = member.poll_transmit() {
-        assert_eq!(
-            sent.payload.starts_with(&[0; 4]),
-            sent.remote.port() == 4500
-        );
+        assert_eq!(sent.payload.starts_with(&[0; 4]), sent.remote.port() == 4500);
         let local = SocketAddr::new(server_address().ip(), sent.remote.port());
         let source = (mapping.member)(sent.local);
         server.handle_datagram(now, local, source, &sent.payload, entropy);
@@ -59,9 +56,7 @@ fn register(
                     .expect("a pending registration");
             }
             Some(responder::Event::Accepted { handle, .. }) => {
-                server
-                    .send_keys(handle, &group::keys(), 0)
-                    .expect("it waits");
+                server.send_keys(handle, &group::keys(), 0).expect("it waits");
             }
             _ => {}
         }
@@ -87,16 +82,10 @@ fn nat_traversal_config() -> initiator::Config {
 
 #[test]
 fn keeps_ports_without_nat() {
-    let mapping = NatMapping {
-        member: |inside| inside,
-        server: server_address().ip(),
-    };
+    let mapping = NatMapping { member: |inside| inside, server: server_address().ip() };
     let (member, request) = register(nat_traversal_config(), &mapping);
     assert_eq!(request.expect("registered").remote, member_address());
-    assert_eq!(
-        member.socket_addresses(),
-        (member_address(), server_address())
-    );
+    assert_eq!(member.socket_addresses(), (member_address(), server_address()));
     assert!(!member.is_behind_nat());
 }
 
@@ -105,18 +94,12 @@ fn member_behind_nat_uses_port_4500_and_is_identified_by_nat_address() {
     // The second NAT maps the initial source port to 4500, which normally implies a non-ESP marker.
     let to_4500 = |inside: SocketAddr| (NAT_ADDRESS, 4500 + inside.port() - 848).into();
     for member in [source_nat, to_4500] {
-        let mapping = NatMapping {
-            member,
-            server: server_address().ip(),
-        };
+        let mapping = NatMapping { member, server: server_address().ip() };
         let mut config = nat_traversal_config();
         config.identity = Some(Identification::from_ip_address([192, 0, 2, 1].into()));
         let (initiator, request) = register(config, &mapping);
         let request = request.expect("registered");
-        assert_eq!(
-            request.identity,
-            Identification::from_ip_address(NAT_ADDRESS.into())
-        );
+        assert_eq!(request.identity, Identification::from_ip_address(NAT_ADDRESS.into()));
         let (local, remote) = initiator.socket_addresses();
         assert_eq!((local.port(), remote.port()), (4500, 4500));
         assert_eq!((request.local, request.remote), (remote, member(local)));
@@ -126,16 +109,10 @@ fn member_behind_nat_uses_port_4500_and_is_identified_by_nat_address() {
 
 #[test]
 fn key_server_behind_nat_requires_nat_detection() {
-    let mapping = NatMapping {
-        member: |inside| inside,
-        server: SERVICE_ADDRESS.into(),
-    };
+    let mapping = NatMapping { member: |inside| inside, server: SERVICE_ADDRESS.into() };
     let (member, request) = register(nat_traversal_config(), &mapping);
     let identity = request.expect("registered").identity;
-    assert_eq!(
-        identity,
-        Identification::from_ip_address(member_address().ip())
-    );
+    assert_eq!(identity, Identification::from_ip_address(member_address().ip()));
     assert_eq!(member.socket_addresses().1, (SERVICE_ADDRESS, 4500).into());
     assert!(!member.is_behind_nat());
     assert_eq!(register(member_config(), &mapping).1, None);
@@ -143,13 +120,7 @@ fn key_server_behind_nat_requires_nat_detection() {
 
 #[test]
 fn member_behind_nat_fails_without_nat_traversal() {
-    let mapping = NatMapping {
-        member: source_nat,
-        server: server_address().ip(),
-    };
+    let mapping = NatMapping { member: source_nat, server: server_address().ip() };
     let (member, request) = register(member_config(), &mapping);
-    assert_eq!(
-        (member.socket_addresses().0, request),
-        (member_address(), None)
-    );
+    assert_eq!((member.socket_addresses().0, request), (member_address(), None));
 }

@@ -24,10 +24,7 @@ fn registered_member() -> (Instant, Receiver) {
     let mut pair = Pair::new(member_config(), server_config());
     let registration = pair.expect_registration();
     let receiver = Receiver::from_registration(pair.now, &registration);
-    (
-        pair.now,
-        receiver.expect("a KEK we can use").expect("a KEK"),
-    )
+    (pair.now, receiver.expect("a KEK we can use").expect("a KEK"))
 }
 
 fn default_signing_key() -> SigningKey {
@@ -35,24 +32,13 @@ fn default_signing_key() -> SigningKey {
 }
 
 fn build(spi: RekeySpi, message: &PushMessage<'_>) -> Vec<u8> {
-    sender::build_datagram(
-        message,
-        &kek(spi),
-        &default_signing_key(),
-        &mut SeededEntropy::new(3),
-    )
-    .expect("a message")
+    sender::build_datagram(message, &kek(spi), &default_signing_key(), &mut SeededEntropy::new(3))
+        .expect("a message")
 }
 
 fn new_tek() -> (GroupPolicy, KeyDownload) {
-    let policy = GroupPolicy {
-        teks: vec![tek_policy(NEW_TEK)],
-        ..GroupPolicy::default()
-    };
-    let keys = KeyDownload {
-        teks: vec![tek_keys(NEW_TEK)],
-        ..KeyDownload::default()
-    };
+    let policy = GroupPolicy { teks: vec![tek_policy(NEW_TEK)], ..GroupPolicy::default() };
+    let keys = KeyDownload { teks: vec![tek_keys(NEW_TEK)], ..KeyDownload::default() };
     (policy, keys)
 }
 
@@ -83,9 +69,7 @@ fn applies_rekey_once_and_acknowledges_duplicates() {
     assert_eq!(first.deletes.teks, [TEK]);
     assert!(!first.deletes.all_teks && !first.deletes.no_kek);
 
-    let ack = first
-        .acknowledgement
-        .expect("the KEK policy requests acknowledgements");
+    let ack = first.acknowledgement.expect("the KEK policy requests acknowledgements");
     let parsed = acknowledgement::parse(&ack).expect("well-formed");
     assert_eq!((parsed.spi, parsed.sequence), (KEK, 5));
     let identity = Identification::from_ip_address(member_address().ip());
@@ -104,14 +88,7 @@ fn tracks_sequence_numbers_per_kek() {
     let (policy, keys) = new_tek();
     let tek = |spi, sequence| {
         let update = Some((&policy, &keys));
-        build(
-            spi,
-            &PushMessage {
-                sequence,
-                deletes: &[],
-                update,
-            },
-        )
+        build(spi, &PushMessage { sequence, deletes: &[], update })
     };
     for (sequence, last) in [(4, 4), (3, 4)] {
         let replayed = member.handle_message(now, &tek(KEK, sequence)).err();
@@ -127,16 +104,9 @@ fn tracks_sequence_numbers_per_kek() {
         kek: Some(kek_policy(NEW_KEK, HashAlgorithm::Sha256)),
         ..GroupPolicy::default()
     };
-    let keys = KeyDownload {
-        kek: Some(kek_keys(NEW_KEK, false)),
-        ..KeyDownload::default()
-    };
+    let keys = KeyDownload { kek: Some(kek_keys(NEW_KEK, false)), ..KeyDownload::default() };
     let update = Some((&policy, &keys));
-    let message = PushMessage {
-        sequence: 10,
-        deletes: &[],
-        update,
-    };
+    let message = PushMessage { sequence: 10, deletes: &[], update };
     let unknown = member.handle_message(now, &tek(NEW_KEK, 0)).err();
     assert_eq!(unknown, Some(PushError::UnknownSpi));
     let new = expect_accepted(member.handle_message(now, &build(KEK, &message)));
@@ -147,11 +117,7 @@ fn tracks_sequence_numbers_per_kek() {
     // The old KEK remains usable until it is deleted.
     expect_accepted(member.handle_message(now, &tek(KEK, 11)));
     let deletes = [Delete::Keks(vec![KEK])];
-    let message = PushMessage {
-        sequence: 1,
-        deletes: &deletes,
-        update: None,
-    };
+    let message = PushMessage { sequence: 1, deletes: &deletes, update: None };
     let deleted = expect_accepted(member.handle_message(now, &build(NEW_KEK, &message)));
     assert!(!deleted.deletes.no_kek);
     let gone = member.handle_message(now, &tek(KEK, 12)).err();
@@ -161,27 +127,15 @@ fn tracks_sequence_numbers_per_kek() {
 #[test]
 fn delete_all_is_acknowledged_and_removes_every_kek() {
     let (now, mut member) = registered_member();
-    let deletes = [
-        Delete::Teks(vec![Spi::ZERO]),
-        Delete::Keks(vec![RekeySpi::ZERO]),
-    ];
-    let message = PushMessage {
-        sequence: 5,
-        deletes: &deletes,
-        update: None,
-    };
+    let deletes = [Delete::Teks(vec![Spi::ZERO]), Delete::Keks(vec![RekeySpi::ZERO])];
+    let message = PushMessage { sequence: 5, deletes: &deletes, update: None };
     let datagram = build(KEK, &message);
     let all = expect_accepted(member.handle_message(now, &datagram));
     assert!(all.deletes.all_teks && all.deletes.no_kek);
     assert!(all.acknowledgement.is_some());
     assert_eq!(member.active_kek(), None);
     let copy = member.handle_message(now, &datagram);
-    assert!(matches!(
-        copy,
-        Ok(PushOutcome::Duplicate {
-            acknowledgement: Some(_)
-        })
-    ));
+    assert!(matches!(copy, Ok(PushOutcome::Duplicate { acknowledgement: Some(_) })));
 }
 
 #[test]
@@ -189,11 +143,7 @@ fn rejects_corrupted_push_without_consuming_sequence_number() {
     let (now, mut member) = registered_member();
     let (policy, keys) = new_tek();
     let update = Some((&policy, &keys));
-    let message = PushMessage {
-        sequence: 5,
-        deletes: &[],
-        update,
-    };
+    let message = PushMessage { sequence: 5, deletes: &[], update };
     let datagram = build(KEK, &message);
     for offset in (0..datagram.len()).step_by(3) {
         let mut corrupted = datagram.clone();
@@ -209,19 +159,13 @@ fn signature_must_use_hash_from_kek_policy() {
     let (now, mut member) = registered_member();
     let deletes = [Delete::Teks(vec![TEK])];
     let signed = |sequence, key: &SigningKey| {
-        let message = PushMessage {
-            sequence,
-            deletes: &deletes,
-            update: None,
-        };
+        let message = PushMessage { sequence, deletes: &deletes, update: None };
         sender::build_datagram(&message, &kek(KEK), key, &mut SeededEntropy::new(4))
             .expect("a message")
     };
     let sha1 = |encoding| signing_key(HashAlgorithm::Sha1, encoding);
     for encoding in [DigestEncoding::DigestInfo, DigestEncoding::BareHash] {
-        let error = member
-            .handle_message(now, &signed(5, &sha1(encoding)))
-            .err();
+        let error = member.handle_message(now, &signed(5, &sha1(encoding))).err();
         assert_eq!(error, Some(PushError::Signature));
     }
     let bare = signing_key(HashAlgorithm::Sha256, DigestEncoding::BareHash);
@@ -231,26 +175,12 @@ fn signature_must_use_hash_from_kek_policy() {
         kek: Some(kek_policy(NEW_KEK, HashAlgorithm::Sha1)),
         ..GroupPolicy::default()
     };
-    let keys = KeyDownload {
-        kek: Some(kek_keys(NEW_KEK, true)),
-        ..KeyDownload::default()
-    };
+    let keys = KeyDownload { kek: Some(kek_keys(NEW_KEK, true)), ..KeyDownload::default() };
     let update = Some((&policy, &keys));
-    let message = PushMessage {
-        sequence: 6,
-        deletes: &[],
-        update,
-    };
+    let message = PushMessage { sequence: 6, deletes: &[], update };
     expect_accepted(member.handle_message(now, &build(KEK, &message)));
-    for (sequence, encoding) in [
-        (1, DigestEncoding::DigestInfo),
-        (2, DigestEncoding::BareHash),
-    ] {
-        let message = PushMessage {
-            sequence,
-            deletes: &deletes,
-            update: None,
-        };
+    for (sequence, encoding) in [(1, DigestEncoding::DigestInfo), (2, DigestEncoding::BareHash)] {
+        let message = PushMessage { sequence, deletes: &deletes, update: None };
         let (kek, key) = (kek(NEW_KEK), sha1(encoding));
         let datagram = sender::build_datagram(&message, &kek, &key, &mut SeededEntropy::new(5));
         expect_accepted(member.handle_message(now, &datagram.expect("a message")));
@@ -262,29 +192,18 @@ fn stale_registration_does_not_roll_back_replay_state() {
     let mut pair = Pair::new(member_config(), server_config());
     let registration = pair.expect_registration();
     let now = pair.now;
-    let mut member = Receiver::from_registration(now, &registration)
-        .expect("a KEK we can use")
-        .expect("a KEK");
+    let mut member =
+        Receiver::from_registration(now, &registration).expect("a KEK we can use").expect("a KEK");
     let deletes = [Delete::Teks(vec![TEK])];
-    let message = |sequence| PushMessage {
-        sequence,
-        deletes: &deletes,
-        update: None,
-    };
+    let message = |sequence| PushMessage { sequence, deletes: &deletes, update: None };
     expect_accepted(member.handle_message(now, &build(KEK, &message(6))));
-    member
-        .apply_registration(now, &registration)
-        .expect("the same KEK");
+    member.apply_registration(now, &registration).expect("the same KEK");
     let late = member.handle_message(now, &build(KEK, &message(5))).err();
     let (sequence, last) = (5, 6);
     assert_eq!(late, Some(PushError::Replayed { sequence, last }));
 
     let deletes = [Delete::Keks(vec![KEK])];
-    let message = PushMessage {
-        sequence: 7,
-        deletes: &deletes,
-        update: None,
-    };
+    let message = PushMessage { sequence: 7, deletes: &deletes, update: None };
     expect_accepted(member.handle_message(now, &build(KEK, &message)));
     let again = member.apply_registration(now, &registration);
     again.expect("the same KEK");
@@ -297,11 +216,7 @@ fn expired_kek_is_usable_only_during_retention() {
     let end = now + Duration::from_secs(86_400);
     assert_eq!(member.active_kek(), Some((KEK, end)));
     let deletes = [Delete::Teks(vec![TEK])];
-    let message = |sequence| PushMessage {
-        sequence,
-        deletes: &deletes,
-        update: None,
-    };
+    let message = |sequence| PushMessage { sequence, deletes: &deletes, update: None };
     expect_accepted(member.handle_message(end + Duration::from_secs(20), &build(KEK, &message(5))));
     let (due, _) = member.poll_timeout().expect("an end");
     let too_late = member.handle_message(due, &build(KEK, &message(6))).err();
@@ -323,10 +238,7 @@ fn build_rejects_keys_that_violate_policy() {
         ("have the same key", |policy, keys| {
             policy.teks.push(tek_policy(TEK));
             let encryption = keys.teks[0].encryption.clone_secret();
-            keys.teks.push(TekKeys {
-                encryption,
-                ..tek_keys(TEK)
-            });
+            keys.teks.push(TekKeys { encryption, ..tek_keys(TEK) });
         }),
         ("the rekey contains Sender-IDs", |_, keys| {
             keys.sender_ids = group::keys().sender_ids;
@@ -339,11 +251,7 @@ fn build_rejects_keys_that_violate_policy() {
     for (rule, mutate) in cases {
         let (mut policy, mut keys) = new_tek();
         mutate(&mut policy, &mut keys);
-        let message = PushMessage {
-            sequence: 1,
-            deletes: &[],
-            update: Some((&policy, &keys)),
-        };
+        let message = PushMessage { sequence: 1, deletes: &[], update: Some((&policy, &keys)) };
         let built = sender::build_datagram(
             &message,
             &kek(KEK),

@@ -20,17 +20,9 @@ fn registration_authenticates_member_and_delivers_policy_and_keys() {
     assert_eq!(registration.policy, group::policy());
     assert!(registration.keys == group::keys());
     assert_eq!(registration.sequence, Some(4));
-    assert_eq!(
-        registration.peer,
-        Identification::from_ip_address(server_address().ip())
-    );
-    let [request] = &pair.requests[..] else {
-        panic!("one request")
-    };
-    assert_eq!(
-        request.identity,
-        Identification::from_ip_address(member_address().ip())
-    );
+    assert_eq!(registration.peer, Identification::from_ip_address(server_address().ip()));
+    let [request] = &pair.requests[..] else { panic!("one request") };
+    assert_eq!(request.identity, Identification::from_ip_address(member_address().ip()));
     assert_eq!(request.group, Identification::from_group_id(GROUP));
     assert_eq!(request.remote, member_address());
     assert_eq!(pair.accepted, [1]);
@@ -103,14 +95,8 @@ fn either_peer_can_delete_phase1_sa() {
     let mut pair = Pair::new(member_config(), server_config());
     pair.expect_registration();
     pair.run_for(Duration::from_secs(61));
-    assert!(
-        pair.member.is_closed(),
-        "the idle SA should have been deleted"
-    );
-    assert!(matches!(
-        pair.member_events[..],
-        [initiator::Event::Deleted]
-    ));
+    assert!(pair.member.is_closed(), "the idle SA should have been deleted");
+    assert!(matches!(pair.member_events[..], [initiator::Event::Deleted]));
 }
 
 #[test]
@@ -131,18 +117,9 @@ fn wrong_psk_times_out_with_hint() {
 fn incomplete_key_download_is_not_sent() {
     type KeysFn = fn() -> KeyDownload;
     let cases: [(&str, KeysFn); 4] = [
-        ("assigned no Sender-ID", || KeyDownload {
-            sender_ids: None,
-            ..group::keys()
-        }),
-        ("no key for a TEK in the policy", || KeyDownload {
-            teks: Vec::new(),
-            ..group::keys()
-        }),
-        ("no key for the policy's KEK", || KeyDownload {
-            kek: None,
-            ..group::keys()
-        }),
+        ("assigned no Sender-ID", || KeyDownload { sender_ids: None, ..group::keys() }),
+        ("no key for a TEK in the policy", || KeyDownload { teks: Vec::new(), ..group::keys() }),
+        ("no key for the policy's KEK", || KeyDownload { kek: None, ..group::keys() }),
         ("rekey signatures is missing", || KeyDownload {
             kek: Some(group::kek_keys(group::KEK, false)),
             ..group::keys()
@@ -152,13 +129,8 @@ fn incomplete_key_download_is_not_sent() {
         let mut pair = Pair::new(member_config(), server_config());
         pair.keys = keys;
         pair.run_for(Duration::from_secs(1));
-        let [error] = &pair.errors[..] else {
-            panic!("{rule}: {:?}", pair.errors)
-        };
+        let [error] = &pair.errors[..] else { panic!("{rule}: {:?}", pair.errors) };
         assert!(error.to_string().contains(rule), "{error}");
-        assert_eq!(
-            pair.wire.iter().filter(|(to_server, _)| !to_server).count(),
-            4
-        );
+        assert_eq!(pair.wire.iter().filter(|(to_server, _)| !to_server).count(), 4);
     }
 }

@@ -20,18 +20,11 @@ fn registers_over_unreliable_link() {
         };
         let registration = pair.expect_registration();
         assert!(registration.keys == group::keys(), "seed {seed}");
-        assert_eq!(
-            pair.requests.len(),
-            1,
-            "seed {seed}: expected one registration request"
-        );
+        assert_eq!(pair.requests.len(), 1, "seed {seed}: expected one registration request");
         assert_eq!(pair.accepted, [1], "seed {seed}: expected one admission");
         retransmissions += pair.wire.len() - 10;
     }
-    assert!(
-        retransmissions > 30,
-        "the link caused too few retransmissions"
-    );
+    assert!(retransmissions > 30, "the link caused too few retransmissions");
 }
 
 #[test]
@@ -42,10 +35,7 @@ fn retransmits_lost_rejection() {
         let mut pair = Pair::with_seed(member, server_config(), seed);
         pair.link.loss_percent = 30;
         let outcome = pair.run_until_event();
-        assert!(
-            matches!(outcome, initiator::Event::Rejected(_)),
-            "seed {seed}"
-        );
+        assert!(matches!(outcome, initiator::Event::Rejected(_)), "seed {seed}");
     }
 }
 

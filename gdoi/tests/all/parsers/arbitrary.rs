@@ -104,13 +104,7 @@ fn rejects_header_with_wrong_version_or_length() {
     assert_eq!(Header::parse(&bytes), Ok(header));
     let mut newer = bytes;
     newer[17] = 0x20;
-    assert!(matches!(
-        Header::parse(&newer),
-        Err(ParseError::Value { .. })
-    ));
+    assert!(matches!(Header::parse(&newer), Err(ParseError::Value { .. })));
     let longer = [&bytes[..], &[0]].concat();
-    assert!(matches!(
-        Header::parse(&longer),
-        Err(ParseError::Length { .. })
-    ));
+    assert!(matches!(Header::parse(&longer), Err(ParseError::Length { .. })));
 }

@@ -36,10 +36,7 @@ fn kek(attributes: &str) -> String {
 }
 
 fn tek(attributes: &str) -> String {
-    sa(
-        "10",
-        &format!("01 00 {TEK_SUBNETS} 14 00001000 {attributes}"),
-    )
+    sa("10", &format!("01 00 {TEK_SUBNETS} 14 00001000 {attributes}"))
 }
 
 #[test]
@@ -54,11 +51,7 @@ fn unsupported_policy_error_names_the_field() {
         ("hash of rekey signatures", "80050003", "80050001"),
         ("algorithm of rekey signatures", "80060001", "80060004"),
         ("acknowledgement of rekeys", "80060001", "80060001 80090003"),
-        (
-            "attribute 100 with value 5",
-            "80060001",
-            "80060001 80640005",
-        ),
+        ("attribute 100 with value 5", "80060001", "80060001 80640005"),
     ] {
         let error = parse_error(POLICY, &kek(&valid.replace(from, to)));
         assert!(error.contains(expected), "{expected}: {error}");
@@ -73,11 +66,7 @@ fn unsupported_policy_error_names_the_field() {
         ("encapsulation mode", "80040001", "80040003"),
         ("ESP key length", "80060100", "800600c0"),
         ("ESP transform", "80060100", "80060100 80050005"),
-        (
-            "attribute 200 with value 258",
-            "80060100",
-            "80060100 00c80002 0102",
-        ),
+        ("attribute 200 with value 258", "80060100", "80060100 00c80002 0102"),
     ] {
         let error = parse_error(POLICY, &tek(&valid.replace(from, to)));
         assert!(error.contains(expected), "{expected}: {error}");
@@ -103,26 +92,10 @@ fn rejects_invalid_lengths_and_types() {
     for (expected, parser, body) in [
         ("DOI and situation", POLICY, "00000001 00000001 0000 0000"),
         ("SA KEK or SA TEK", POLICY, "00000002 00000000 0000 0000"),
-        (
-            "payload type",
-            POLICY,
-            "00000002 00000000 000d 0000 00000004",
-        ),
-        (
-            "source of the traffic",
-            POLICY,
-            &sa("10", "01 00 01 0000 08 0a010000 ffff0000"),
-        ),
-        (
-            "source of the traffic",
-            POLICY,
-            &sa("10", "01 00 04 0000 08 0a010000 ff00ff00"),
-        ),
-        (
-            "source of the traffic",
-            POLICY,
-            &sa("10", "01 00 07 0000 08 0a020000 0a010000"),
-        ),
+        ("payload type", POLICY, "00000002 00000000 000d 0000 00000004"),
+        ("source of the traffic", POLICY, &sa("10", "01 00 01 0000 08 0a010000 ffff0000")),
+        ("source of the traffic", POLICY, &sa("10", "01 00 04 0000 08 0a010000 ff00ff00")),
+        ("source of the traffic", POLICY, &sa("10", "01 00 07 0000 08 0a020000 0a010000")),
         ("protocol-ID", POLICY, &sa("10", "02 00")),
         ("deleted SPI", DELETE, "00000002 01 04 0002 00000001"),
         ("delete protocol", DELETE, "00000002 00 04 0001 00000001"),
@@ -130,26 +103,10 @@ fn rejects_invalid_lengths_and_types() {
         ("type of a key packet", KEYS, "ffff 0000"),
         ("type of a key packet", KEYS, "0001 0000 0100 0007 02 0001"),
         ("type of a key packet", KEYS, "0001 0000 0300 0005 00"),
-        (
-            "encryption key of a TEK",
-            KEYS,
-            "0001 0000 0100 0009 04 00000100",
-        ),
-        (
-            "attribute of a key packet",
-            KEYS,
-            "0001 0000 0100 000d 04 00000100 00030000",
-        ),
-        (
-            "bits of a Sender-ID",
-            KEYS,
-            "0001 0000 0400 0009 00 80010021",
-        ),
-        (
-            "Sender-ID",
-            KEYS,
-            "0001 0000 0400 000d 00 80010008 80020100",
-        ),
+        ("encryption key of a TEK", KEYS, "0001 0000 0100 0009 04 00000100"),
+        ("attribute of a key packet", KEYS, "0001 0000 0100 000d 04 00000100 00030000"),
+        ("bits of a Sender-ID", KEYS, "0001 0000 0400 0009 00 80010021"),
+        ("Sender-ID", KEYS, "0001 0000 0400 000d 00 80010008 80020100"),
         ("KD", KEYS, "0000 0000 00"),
     ] {
         let error = parse_error(parser, body);

@@ -15,25 +15,16 @@ use proptest::prelude::*;
 use super::AnyPayload;
 
 fn offer() -> impl Strategy<Value = Phase1Offer> {
-    let proposal = (
-        any::<u8>(),
-        any::<u8>(),
-        vec(any::<u8>(), 0..9),
-        vec(vec(any::<u8>(), 0..50), 1..4),
-    )
-        .prop_map(|(number, protocol, spi, transforms)| Phase1Proposal {
-            number,
-            protocol,
-            spi,
-            transforms,
-        });
-    (any::<u32>(), any::<u32>(), vec(proposal, 1..3)).prop_map(|(doi, situation, proposals)| {
-        Phase1Offer {
-            doi,
-            situation,
-            proposals,
-        }
-    })
+    let proposal =
+        (any::<u8>(), any::<u8>(), vec(any::<u8>(), 0..9), vec(vec(any::<u8>(), 0..50), 1..4))
+            .prop_map(|(number, protocol, spi, transforms)| Phase1Proposal {
+                number,
+                protocol,
+                spi,
+                transforms,
+            });
+    (any::<u32>(), any::<u32>(), vec(proposal, 1..3))
+        .prop_map(|(doi, situation, proposals)| Phase1Offer { doi, situation, proposals })
 }
 
 fn endpoint() -> impl Strategy<Value = Endpoint> {
@@ -97,11 +88,8 @@ fn tek_policy() -> impl Strategy<Value = TekPolicy> {
         Just(AddressPreservation::Destination),
         Just(AddressPreservation::Both),
     ];
-    let direction = prop_oneof![
-        Just(Direction::Send),
-        Just(Direction::Receive),
-        Just(Direction::Both)
-    ];
+    let direction =
+        prop_oneof![Just(Direction::Send), Just(Direction::Receive), Just(Direction::Both)];
     (
         (any::<u8>(), endpoint(), endpoint()),
         (transform, encapsulation, preservation, direction),
@@ -140,21 +128,14 @@ fn group_wide() -> impl Strategy<Value = GroupAssociatedPolicy> {
 }
 
 fn policy() -> impl Strategy<Value = GroupPolicy> {
-    (
-        option::of(kek_policy()),
-        option::of(group_wide()),
-        vec(tek_policy(), 1..4),
-    )
-        .prop_map(|(kek, group_wide, mut teks)| {
+    (option::of(kek_policy()), option::of(group_wide()), vec(tek_policy(), 1..4)).prop_map(
+        |(kek, group_wide, mut teks)| {
             for (number, tek) in (256..).zip(&mut teks) {
                 tek.spi = Spi(number);
             }
-            GroupPolicy {
-                kek,
-                group_wide,
-                teks,
-            }
-        })
+            GroupPolicy { kek, group_wide, teks }
+        },
+    )
 }
 
 fn secret() -> impl Strategy<Value = Vec<u8>> {
@@ -190,10 +171,8 @@ fn keys() -> impl Strategy<Value = KeyDownload> {
 
 fn delete() -> impl Strategy<Value = Delete> {
     let half = || any::<[u8; 8]>().prop_map(IkeSpi);
-    let cookies = (half(), half()).prop_map(|(initiator, responder)| Cookies {
-        initiator,
-        responder,
-    });
+    let cookies =
+        (half(), half()).prop_map(|(initiator, responder)| Cookies { initiator, responder });
     prop_oneof![
         vec(any::<[u8; 16]>().prop_map(RekeySpi), 1..4).prop_map(Delete::Keks),
         vec(any::<u32>().prop_map(Spi), 1..4).prop_map(Delete::Teks),

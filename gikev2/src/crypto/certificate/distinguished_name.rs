@@ -102,8 +102,5 @@ fn escape_attribute_value(text: &str) -> String {
 
 /// Encodes each byte as `prefix` followed by two hex digits.
 fn encode_hex(prefix: &str, bytes: &[u8]) -> String {
-    bytes
-        .iter()
-        .map(|byte| format!("{prefix}{byte:02X}"))
-        .collect()
+    bytes.iter().map(|byte| format!("{prefix}{byte:02X}")).collect()
 }

@@ -78,41 +78,29 @@ pub(crate) fn check_local_certificate(
     key: &[u8],
     identity: &Identification,
 ) -> Result<(), LocalCertificateError> {
-    let certificates = chain
-        .iter()
-        .enumerate()
-        .map(|(index, der)| parse_certificate(der, index));
+    let certificates = chain.iter().enumerate().map(|(index, der)| parse_certificate(der, index));
     let certificates = certificates.collect::<Result<Vec<_>, _>>()?;
     let leaf = certificates.first().ok_or(CertificateError::Missing)?;
-    let key = PublicKey::from_spki(key).map_err(|cause| CertificateError::Key {
-        subject: format_subject(leaf),
-        cause,
-    })?;
+    let key = PublicKey::from_spki(key)
+        .map_err(|cause| CertificateError::Key { subject: format_subject(leaf), cause })?;
     let mut keys = certificates.iter().map(parse_public_key);
     match keys.position(|it| it.is_ok_and(|it| it.is_same_key(&key))) {
         Some(0) => {}
         Some(index) => {
             return Err(LocalCertificateError::WrongOrder {
-                subject: certificates
-                    .get(index)
-                    .map(format_subject)
-                    .unwrap_or_default(),
+                subject: certificates.get(index).map(format_subject).unwrap_or_default(),
                 number: index + 1,
             });
         }
         None => {
-            return Err(LocalCertificateError::KeyMismatch {
-                subject: format_subject(leaf),
-            });
+            return Err(LocalCertificateError::KeyMismatch { subject: format_subject(leaf) });
         }
     }
     let leaf_info = build_peer_certificate(leaf, i64::MAX)?;
     let (usage_check, identity_check) =
         (check_leaf_usage(leaf), leaf_info.verify_identity(identity));
     if leaf.is_ca() && (usage_check.is_err() || identity_check.is_err()) {
-        return Err(LocalCertificateError::IsCa {
-            subject: format_subject(leaf),
-        });
+        return Err(LocalCertificateError::IsCa { subject: format_subject(leaf) });
     }
     usage_check?;
     identity_check.map_err(|_| LocalCertificateError::IdentityMismatch {
@@ -128,10 +116,6 @@ fn format_subject_alt_names(names: &[Identification]) -> String {
     if names.is_empty() {
         return "its subject name".to_owned();
     }
-    let names: Vec<String> = names
-        .iter()
-        .take(MAX_LISTED_NAMES)
-        .map(ToString::to_string)
-        .collect();
+    let names: Vec<String> = names.iter().take(MAX_LISTED_NAMES).map(ToString::to_string).collect();
     names.join(", ")
 }

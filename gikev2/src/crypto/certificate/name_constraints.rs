@@ -25,17 +25,13 @@ pub(super) fn check_name_constraints(
     let subject_name = certificate.subject();
     let subject_name =
         (subject_name.iter().count() > 0).then(|| GeneralName::DirectoryName(subject_name.clone()));
-    let alt_names = certificate
-        .subject_alternative_name()
-        .map_err(|_| violation())?;
+    let alt_names = certificate.subject_alternative_name().map_err(|_| violation())?;
     let alt_names = alt_names.iter().flat_map(|it| &it.value.general_names);
     for name in subject_name.iter().chain(alt_names) {
         let match_subtrees = |trees: Option<&[GeneralSubtree<'_>]>| -> Vec<Option<bool>> {
             let trees = trees.unwrap_or_default().iter();
             let trees = trees.filter(|it| is_same_name_type(&it.base, name));
-            trees
-                .map(|it| matches_name_constraint(name, &it.base))
-                .collect()
+            trees.map(|it| matches_name_constraint(name, &it.base)).collect()
         };
         let (permitted, excluded) = (match_subtrees(permitted), match_subtrees(excluded));
         let is_permitted = permitted.is_empty() || permitted.contains(&Some(true));
@@ -63,9 +59,8 @@ fn matches_name_constraint(name: &GeneralName<'_>, base: &GeneralName<'_>) -> Op
             let host = name.rsplit_once('@').map_or(*name, |(_, host)| host);
             Some(match base.rsplit_once('@') {
                 Some((mailbox, domain)) => {
-                    let local_part = name
-                        .strip_suffix(host)
-                        .and_then(|local_part| local_part.strip_suffix('@'));
+                    let local_part =
+                        name.strip_suffix(host).and_then(|local_part| local_part.strip_suffix('@'));
                     local_part == Some(mailbox) && host.eq_ignore_ascii_case(domain)
                 }
                 None => host_matches_constraint(host, base, false),
@@ -108,7 +103,5 @@ fn host_matches_constraint(name: &str, base: &str, allow_subdomains: bool) -> bo
 /// Returns the RDNs of a distinguished name, normalized so that comparison ignores case and ASN.1
 /// string type.
 fn normalize_rdns(name: &X509Name<'_>) -> Vec<String> {
-    name.iter()
-        .map(|part| distinguished_name::format_rdn(part).to_lowercase())
-        .collect()
+    name.iter().map(|part| distinguished_name::format_rdn(part).to_lowercase()).collect()
 }

@@ -49,9 +49,7 @@ impl RevocationList {
         // Only complete CRLs are supported. Delta CRLs and partitioned CRLs are marked by a
         // critical extension, so reject any CRL that has one.
         let entries = list.iter_revoked_certificates();
-        let mut extensions = entries
-            .flat_map(|it| it.extensions())
-            .chain(list.extensions());
+        let mut extensions = entries.flat_map(|it| it.extensions()).chain(list.extensions());
         if extensions.any(|extension| extension.critical) {
             return Err(crl_error("is not a complete CRL"));
         }
@@ -62,10 +60,7 @@ impl RevocationList {
             && list.signature_algorithm == list.tbs_cert_list.signature;
         let mut crl = Self {
             issuer: list.issuer().as_raw().to_vec(),
-            revoked: list
-                .iter_revoked_certificates()
-                .map(|it| it.raw_serial().to_vec())
-                .collect(),
+            revoked: list.iter_revoked_certificates().map(|it| it.raw_serial().to_vec()).collect(),
             tbs_cert_list: signed.to_vec(),
             after_tbs: after_tbs
                 .filter(|_| is_well_formed)
@@ -89,8 +84,7 @@ impl RevocationList {
     fn is_signed_by(&self, key: &PublicKey) -> bool {
         self.verified_by.as_ref() == Some(key)
             || parse_signature_algorithm(key, &self.after_tbs).is_some_and(|algorithm| {
-                key.verify_with_algorithm(algorithm, &self.tbs_cert_list, &self.signature)
-                    .is_ok()
+                key.verify_with_algorithm(algorithm, &self.tbs_cert_list, &self.signature).is_ok()
             })
     }
 }
@@ -104,18 +98,13 @@ pub(super) fn check_revocation(
     issuer: &X509Certificate<'_>,
     certificate: &X509Certificate<'_>,
 ) -> Result<(), CertificateError> {
-    let issuer_crls = lists
-        .iter()
-        .filter(|list| list.issuer == issuer.subject().as_raw());
+    let issuer_crls = lists.iter().filter(|list| list.issuer == issuer.subject().as_raw());
     let issuer_crls: Vec<&RevocationList> = issuer_crls.collect();
     if issuer_crls.is_empty() {
         return Ok(());
     }
     let key = parse_public_key(issuer)?;
-    let mut verified = issuer_crls
-        .into_iter()
-        .filter(|list| list.is_signed_by(&key))
-        .peekable();
+    let mut verified = issuer_crls.into_iter().filter(|list| list.is_signed_by(&key)).peekable();
     if verified.peek().is_none() {
         return Err(CertificateError::RevocationList {
             issuer: format_subject(issuer),

@@ -40,10 +40,8 @@ pub(super) fn format_subject(certificate: &X509Certificate<'_>) -> String {
 pub(super) fn parse_public_key(
     certificate: &X509Certificate<'_>,
 ) -> Result<PublicKey, CertificateError> {
-    PublicKey::from_spki(certificate.public_key().raw).map_err(|cause| CertificateError::Key {
-        subject: format_subject(certificate),
-        cause,
-    })
+    PublicKey::from_spki(certificate.public_key().raw)
+        .map_err(|cause| CertificateError::Key { subject: format_subject(certificate), cause })
 }
 
 /// Returns whether the issuer name of `certificate` equals the subject of `issuer`.
@@ -83,8 +81,7 @@ pub(super) fn is_issuer_of(
         return false;
     };
     let signature = &certificate.signature_value.data;
-    key.verify_with_algorithm(algorithm, signed, signature)
-        .is_ok()
+    key.verify_with_algorithm(algorithm, signed, signature).is_ok()
 }
 
 /// Builds the error for a certificate without a valid issuer. Returns `BadSignature` if a known CA
@@ -125,9 +122,7 @@ const PKCS1_ALGORITHMS: [([u8; 15], &dyn VerificationAlgorithm); 3] = [
 ];
 
 const fn pkcs1_algorithm_identifier(hash: u8) -> [u8; 15] {
-    [
-        0x30, 0x0d, 0x06, 0x09, 0x2a, 0x86, 0x48, 0x86, 0xf7, 0x0d, 0x01, 0x01, hash, 0x05, 0x00,
-    ]
+    [0x30, 0x0d, 0x06, 0x09, 0x2a, 0x86, 0x48, 0x86, 0xf7, 0x0d, 0x01, 0x01, hash, 0x05, 0x00]
 }
 
 /// Checks that the certificate is valid at `now`, in Unix seconds.
@@ -139,10 +134,7 @@ pub(super) fn check_validity_period(
     let not_before = validity.not_before.timestamp();
     let not_after = validity.not_after.timestamp();
     if now > not_after {
-        return Err(CertificateError::Expired {
-            subject: format_subject(certificate),
-            not_after,
-        });
+        return Err(CertificateError::Expired { subject: format_subject(certificate), not_after });
     }
     if now < not_before {
         return Err(CertificateError::NotYetValid {
@@ -160,17 +152,14 @@ pub(super) fn check_critical_extensions(
 ) -> Result<(), CertificateError> {
     const SUPPORTED_EXTENSION_OIDS: [&str; 4] =
         ["2.5.29.15", "2.5.29.17", "2.5.29.19", "2.5.29.30"];
-    let all_supported = certificate
-        .extensions()
-        .iter()
-        .filter(|extension| extension.critical)
-        .all(|extension| SUPPORTED_EXTENSION_OIDS.contains(&extension.oid.to_id_string().as_str()));
+    let all_supported =
+        certificate.extensions().iter().filter(|extension| extension.critical).all(|extension| {
+            SUPPORTED_EXTENSION_OIDS.contains(&extension.oid.to_id_string().as_str())
+        });
     if all_supported {
         return Ok(());
     }
-    Err(CertificateError::CriticalExtension {
-        subject: format_subject(certificate),
-    })
+    Err(CertificateError::CriticalExtension { subject: format_subject(certificate) })
 }
 
 /// Checks that a leaf certificate has a supported key and that its key usage, if present, allows
@@ -195,10 +184,8 @@ pub(super) fn check_ca_usage(
     certificate: &X509Certificate<'_>,
     depth: usize,
 ) -> Result<(), CertificateError> {
-    let usage_error = |purpose| CertificateError::Purpose {
-        subject: format_subject(certificate),
-        purpose,
-    };
+    let usage_error =
+        |purpose| CertificateError::Purpose { subject: format_subject(certificate), purpose };
     let constraints = match certificate.basic_constraints() {
         Ok(Some(constraints)) if constraints.value.ca => constraints.value,
         _ => return Err(usage_error("issue certificates")),
@@ -207,9 +194,7 @@ pub(super) fn check_ca_usage(
         .path_len_constraint
         .is_none_or(|max_depth| u32::try_from(depth).is_ok_and(|depth| depth <= max_depth));
     if !within_limit {
-        return Err(usage_error(
-            "issue certificates beyond its path length constraint",
-        ));
+        return Err(usage_error("issue certificates beyond its path length constraint"));
     }
     match certificate.key_usage() {
         Ok(None) => Ok(()),

@@ -65,20 +65,15 @@ impl IkeProposal {
 
     /// Creates a proposal with the given key exchange and the default PRF, HMAC-SHA-384.
     pub const fn from_key_exchange(key_exchange: KeyExchangeChoice) -> Self {
-        Self {
-            prf: Prf::HmacSha384,
-            key_exchange,
-        }
+        Self { prf: Prf::HmacSha384, key_exchange }
     }
 
     /// Returns all supported proposals.
     pub fn all() -> impl Iterator<Item = Self> {
-        KeyExchangeChoice::PREFERENCE_ORDER
-            .into_iter()
-            .flat_map(|key_exchange| {
-                [Prf::HmacSha256, Prf::HmacSha384, Prf::HmacSha512]
-                    .map(|prf| Self { prf, key_exchange })
-            })
+        KeyExchangeChoice::PREFERENCE_ORDER.into_iter().flat_map(|key_exchange| {
+            [Prf::HmacSha256, Prf::HmacSha384, Prf::HmacSha512]
+                .map(|prf| Self { prf, key_exchange })
+        })
     }
 }
 
@@ -111,9 +106,7 @@ impl FromStr for IkeProposal {
     type Err = ParseProposalError;
 
     fn from_str(text: &str) -> Result<Self, Self::Err> {
-        Self::all()
-            .find(|proposal| proposal.to_string() == text)
-            .ok_or(ParseProposalError)
+        Self::all().find(|proposal| proposal.to_string() == text).ok_or(ParseProposalError)
     }
 }
 

@@ -22,25 +22,16 @@ pub struct TreePosition {
 impl TreePosition {
     /// Returns the position of leaf number `leaf`.
     pub fn from_leaf_index(leaf: u32) -> Self {
-        Self {
-            level: TREE_DEPTH,
-            index: leaf,
-        }
+        Self { level: TREE_DEPTH, index: leaf }
     }
 
     pub(super) fn parent(self) -> Option<Self> {
-        (self.level > 1).then(|| Self {
-            level: self.level - 1,
-            index: self.index / TREE_DEGREE,
-        })
+        (self.level > 1).then(|| Self { level: self.level - 1, index: self.index / TREE_DEGREE })
     }
 
     pub(super) fn children(self) -> impl Iterator<Item = Self> {
         let level = self.level + 1;
-        (0..TREE_DEGREE).map(move |child| Self {
-            level,
-            index: self.index * TREE_DEGREE + child,
-        })
+        (0..TREE_DEGREE).map(move |child| Self { level, index: self.index * TREE_DEGREE + child })
     }
 
     /// Returns this position followed by its ancestors, excluding the root.

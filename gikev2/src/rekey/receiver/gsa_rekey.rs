@@ -112,10 +112,7 @@ impl Receiver {
         let sa = sa.ok_or_else(unknown)?;
         match sa.authenticate(now, &parsed, message)? {
             AuthOutcome::Incomplete => Ok(RekeyOutcome::Incomplete),
-            AuthOutcome::Duplicate {
-                message_id,
-                acknowledge,
-            } => Ok(RekeyOutcome::Duplicate {
+            AuthOutcome::Duplicate { message_id, acknowledge } => Ok(RekeyOutcome::Duplicate {
                 acknowledgement: acknowledge
                     .then(|| self.build_acknowledgement(spi, message_id))
                     .flatten(),
@@ -227,11 +224,7 @@ fn check_rekey_age(gsa: &GroupSecurityAssociation, local_ms: u64) -> Result<(), 
     let span = Duration::from_secs(group_wide.rekey_span_seconds.unwrap_or_default().into());
     let max_age_ms = u64::try_from((span + REKEY_AGE_TOLERANCE).as_millis()).unwrap_or(u64::MAX);
     if local_ms.saturating_sub(created_ms) > max_age_ms {
-        return Err(RekeyError::TooOld {
-            created_ms,
-            local_ms,
-            max_age_ms,
-        });
+        return Err(RekeyError::TooOld { created_ms, local_ms, max_age_ms });
     }
     Ok(())
 }

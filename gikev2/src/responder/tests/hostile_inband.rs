@@ -18,10 +18,8 @@ impl HostileKeyServer {
     /// Sends a GSA_INBAND_REKEY with `payloads`, asserts that the response is empty, and returns
     /// the member's event.
     fn send_inband_rekey(&mut self, payloads: &[Payload]) -> Option<initiator::Event> {
-        let (_, datagrams) = self
-            .sa()
-            .seal_request(ExchangeType::GSA_INBAND_REKEY, payloads)
-            .expect("a request");
+        let (_, datagrams) =
+            self.sa().seal_request(ExchangeType::GSA_INBAND_REKEY, payloads).expect("a request");
         self.member_messages.clear();
         for datagram in datagrams {
             self.send_to_member(&datagram);
@@ -101,10 +99,8 @@ fn member_rejects_inband_rekey_with_forbidden_content() {
             }));
         }),
         (MEMBER_KEY_BAG_ERROR, |_, keys, _| {
-            keys.bags.push(member_bag(MemberKeyBag {
-                sender_ids: vec![9],
-                ..MemberKeyBag::default()
-            }));
+            keys.bags
+                .push(member_bag(MemberKeyBag { sender_ids: vec![9], ..MemberKeyBag::default() }));
         }),
         (
             "unexpected GWP_SENDER_ID_BITS in a rekey: it is only allowed in a registration",
@@ -128,16 +124,11 @@ fn member_rejects_inband_rekey_with_forbidden_content() {
         (MULTICAST_ATTRIBUTE_ERROR, |gsa, _, _| {
             rekey_policy(gsa).next_spis = vec![RekeySpi([9; 16])];
         }),
-        (MULTICAST_ATTRIBUTE_ERROR, |gsa, _, _| {
-            data_policy(gsa).next_spis = vec![Spi(0x9999)]
+        (MULTICAST_ATTRIBUTE_ERROR, |gsa, _, _| data_policy(gsa).next_spis = vec![Spi(0x9999)]),
+        ("unexpected AUTH payload in GSA_INBAND_REKEY", |_, _, others| {
+            let auth = Authentication::SharedKey(vec![0; 32]);
+            others.push(Payload::Authentication(auth));
         }),
-        (
-            "unexpected AUTH payload in GSA_INBAND_REKEY",
-            |_, _, others| {
-                let auth = Authentication::SharedKey(vec![0; 32]);
-                others.push(Payload::Authentication(auth));
-            },
-        ),
         (
             "the data SAs are in transport mode, but only tunnel mode is supported",
             |_, _, others| {
@@ -145,13 +136,10 @@ fn member_rejects_inband_rekey_with_forbidden_content() {
                 others.push(Payload::Notify(notify));
             },
         ),
-        (
-            "wrong number of Rekey SA keys: expected exactly one",
-            |_, keys, _| {
-                let again = rekey_key_bag(keys).sa_keys[0].clone();
-                rekey_key_bag(keys).sa_keys.push(again);
-            },
-        ),
+        ("wrong number of Rekey SA keys: expected exactly one", |_, keys, _| {
+            let again = rekey_key_bag(keys).sa_keys[0].clone();
+            rekey_key_bag(keys).sa_keys.push(again);
+        }),
         ("the Rekey SA's key cannot be unwrapped", |_, keys, _| {
             // Reference an LKH key as the wrapping key, as a multicast rekey would.
             rekey_key_bag(keys).sa_keys[0].kwk_id = 7;
@@ -188,10 +176,7 @@ fn member_rejects_inband_rekey_with_forbidden_content() {
             ],
         };
         mutate(&mut gsa, &mut keys, &mut others);
-        let mut payloads = vec![
-            Payload::GroupSecurityAssociation(gsa),
-            Payload::KeyDownload(keys),
-        ];
+        let mut payloads = vec![Payload::GroupSecurityAssociation(gsa), Payload::KeyDownload(keys)];
         payloads.append(&mut others);
         payloads
     };
@@ -211,9 +196,7 @@ fn member_rejects_inband_rekey_with_forbidden_content() {
     ));
     assert!(matches!(
         server.send_inband_rekey(&[]),
-        Some(initiator::Event::RekeyUnusable(
-            "the rekey has neither a GSA nor a Delete payload"
-        ))
+        Some(initiator::Event::RekeyUnusable("the rekey has neither a GSA nor a Delete payload"))
     ));
     // The IKE SA survived the invalid rekeys, and the unmodified message is accepted.
     match server.send_inband_rekey(&valid) {

@@ -68,33 +68,24 @@ impl HostileInitiator {
             false,
         );
         let payloads = [
-            Payload::SecurityAssociation(SecurityAssociation {
-                proposals: proposals.clone(),
-            }),
+            Payload::SecurityAssociation(SecurityAssociation { proposals: proposals.clone() }),
             Payload::KeyExchange(KeyExchange {
                 method: pending.method(),
                 data: pending.public_value().to_vec(),
             }),
             Payload::Nonce(Nonce(vec![5; 32])),
         ];
-        let request = write_unencrypted(
-            &header(IkeSpi::ZERO, ExchangeType::IKE_SA_INIT, 0),
-            &payloads,
-        )
-        .expect("a message");
+        let request =
+            write_unencrypted(&header(IkeSpi::ZERO, ExchangeType::IKE_SA_INIT, 0), &payloads)
+                .expect("a message");
         responder.handle_datagram(now, 0, local(), remote(), &request, &mut entropy);
         let response = responder.poll_transmit().expect("a response").payload;
         let message = Message::parse(&response).expect("parses");
         let responder_spi = message.header.responder_spi;
         let response_payloads = Payloads::group_by_type(message.unencrypted).expect("sorted");
         let peer_ke = response_payloads.key_exchange.expect("KE");
-        let shared = pending
-            .compute_shared_secret(&peer_ke.data)
-            .expect("a secret");
-        let chosen = response_payloads
-            .security_association
-            .expect("SA")
-            .proposals;
+        let shared = pending.compute_shared_secret(&peer_ke.data).expect("a secret");
+        let chosen = response_payloads.security_association.expect("SA").proposals;
         let suite = proposal::validate_chosen_proposal(&proposals, &chosen).expect("a suite");
         let init_params = SaInitParams {
             initiator_spi: SPI,
@@ -105,14 +96,7 @@ impl HostileInitiator {
         let schedule =
             KeySchedule::new(Role::Initiator, suite, init_params, &shared).expect("supported");
         let transcript = Transcript { request, response };
-        Self {
-            now,
-            responder,
-            responder_spi,
-            schedule,
-            transcript,
-            entropy,
-        }
+        Self { now, responder, responder_spi, schedule, transcript, entropy }
     }
 
     /// Sends `chain` in a correctly encrypted request and returns the decrypted response, if any.
@@ -141,13 +125,9 @@ impl HostileInitiator {
     fn recv_response(&mut self, exchange: ExchangeType, message_id: u32) -> Option<Payloads> {
         let response = self.responder.poll_transmit()?.payload;
         let message = Message::parse(&response).expect("parses");
-        assert_eq!(
-            (message.header.message_id, message.header.exchange),
-            (message_id, exchange)
-        );
+        assert_eq!((message.header.message_id, message.header.exchange), (message_id, exchange));
         let DecryptOutcome::Complete(chain, _) =
-            self.schedule
-                .open(self.now, &message, &mut ReassemblyBuffer::default())
+            self.schedule.open(self.now, &message, &mut ReassemblyBuffer::default())
         else {
             panic!("failed to decrypt the response");
         };
@@ -156,11 +136,8 @@ impl HostileInitiator {
 
     fn gsa_auth_payloads(&self, message_id: u32) -> Vec<Payload> {
         let identity = Identification::from_fqdn("m-1.member.getvpn");
-        let auth_context = AuthContext {
-            schedule: &self.schedule,
-            transcript: &self.transcript,
-            message_id,
-        };
+        let auth_context =
+            AuthContext { schedule: &self.schedule, transcript: &self.transcript, message_id };
         let key = Secret::new(vec![7; 32]);
         let authentication = auth_context.create_shared_key_auth(Role::Initiator, &identity, &key);
         vec![
@@ -171,10 +148,7 @@ impl HostileInitiator {
     }
 
     fn poll_registration_event(&mut self) -> bool {
-        matches!(
-            self.responder.poll_event(),
-            Some(Event::Registration { .. })
-        )
+        matches!(self.responder.poll_event(), Some(Event::Registration { .. }))
     }
 
     fn expect_rejection(&mut self) -> RejectReason {
@@ -209,10 +183,7 @@ fn chain(payloads: &[Payload]) -> PayloadChain {
 }
 
 fn raw_chain(first: u8, bytes: &[u8]) -> PayloadChain {
-    PayloadChain {
-        first: PayloadType(first),
-        bytes: zeroize::Zeroizing::new(bytes.to_vec()),
-    }
+    PayloadChain { first: PayloadType(first), bytes: zeroize::Zeroizing::new(bytes.to_vec()) }
 }
 
 #[test]
@@ -223,9 +194,7 @@ fn drops_authentic_exchanges_in_wrong_state() {
     for exchange in [34, 36, 37, 40, 41, 42, 43, 44, 99, 240] {
         let message = chain(&[group.clone(), delete.clone()]);
         assert!(
-            hostile
-                .send_request(ExchangeType(exchange), 1, &message)
-                .is_none(),
+            hostile.send_request(ExchangeType(exchange), 1, &message).is_none(),
             "exchange {exchange}"
         );
     }
@@ -233,22 +202,14 @@ fn drops_authentic_exchanges_in_wrong_state() {
     // The dropped requests changed no state, so GSA_AUTH with the same Message ID is accepted.
     let message = chain(&hostile.gsa_auth_payloads(1));
     assert!(
-        hostile
-            .send_request(ExchangeType::GSA_AUTH, 1, &message)
-            .is_none(),
+        hostile.send_request(ExchangeType::GSA_AUTH, 1, &message).is_none(),
         "no response before the caller's decision"
     );
     assert!(hostile.poll_registration_event());
     // Further requests are dropped while the registration awaits the caller's decision.
-    let leave = chain(&[
-        group,
-        Payload::Notify(Notify::without_data(NotifyType::REGISTRATION_FAILED)),
-    ]);
-    assert!(
-        hostile
-            .send_request(ExchangeType::GSA_REGISTRATION, 2, &leave)
-            .is_none()
-    );
+    let leave =
+        chain(&[group, Payload::Notify(Notify::without_data(NotifyType::REGISTRATION_FAILED))]);
+    assert!(hostile.send_request(ExchangeType::GSA_REGISTRATION, 2, &leave).is_none());
     assert!(hostile.responder.poll_event().is_none());
 }
 
@@ -257,11 +218,7 @@ fn drops_authentic_requests_that_skip_message_ids() {
     let mut hostile = HostileInitiator::new();
     for message_id in [2, 3, 1000, u32::MAX] {
         let message = chain(&hostile.gsa_auth_payloads(message_id));
-        assert!(
-            hostile
-                .send_request(ExchangeType::GSA_AUTH, message_id, &message)
-                .is_none()
-        );
+        assert!(hostile.send_request(ExchangeType::GSA_AUTH, message_id, &message).is_none());
     }
     assert!(hostile.responder.poll_event().is_none());
 }
@@ -272,20 +229,12 @@ fn unknown_critical_payload_is_reported_and_closes_half_open_sa() {
     let response = hostile
         .send_request(ExchangeType::GSA_AUTH, 1, &raw_chain(200, &[0, 0x80, 0, 4]))
         .expect("a response");
-    let notify = response
-        .find_notify(NotifyType::UNSUPPORTED_CRITICAL_PAYLOAD)
-        .expect("the reason");
+    let notify =
+        response.find_notify(NotifyType::UNSUPPORTED_CRITICAL_PAYLOAD).expect("the reason");
     assert_eq!(notify.data, [200]);
-    assert!(matches!(
-        hostile.expect_rejection(),
-        RejectReason::Malformed(_)
-    ));
+    assert!(matches!(hostile.expect_rejection(), RejectReason::Malformed(_)));
     let message = chain(&hostile.gsa_auth_payloads(2));
-    assert!(
-        hostile
-            .send_request(ExchangeType::GSA_AUTH, 2, &message)
-            .is_none()
-    );
+    assert!(hostile.send_request(ExchangeType::GSA_AUTH, 2, &message).is_none());
     assert!(hostile.responder.poll_event().is_none());
 }
 
@@ -297,34 +246,20 @@ fn invalid_syntax_is_reported_and_closes_ike_sa() {
         let whole = chain(&sample);
         raw_chain(whole.first.0, &whole.bytes[..whole.bytes.len() - 3])
     };
-    let oversized = raw_chain(
-        PayloadType::IDENTIFICATION_INITIATOR.0,
-        &[0, 0, 0xff, 0xff, 2, 0, 0, 0],
-    );
+    let oversized =
+        raw_chain(PayloadType::IDENTIFICATION_INITIATOR.0, &[0, 0, 0xff, 0xff, 2, 0, 0, 0]);
     let nested = raw_chain(PayloadType::ENCRYPTED.0, &[0; 60]);
     let no_identity = chain(&sample[1..]);
     let no_group = chain(&sample[..2]);
-    for message in [
-        doubled(&sample),
-        truncated,
-        oversized,
-        nested,
-        no_identity,
-        no_group,
-    ] {
+    for message in [doubled(&sample), truncated, oversized, nested, no_identity, no_group] {
         let mut hostile = HostileInitiator::new();
-        let response = hostile
-            .send_request(ExchangeType::GSA_AUTH, 1, &message)
-            .expect("a response");
+        let response =
+            hostile.send_request(ExchangeType::GSA_AUTH, 1, &message).expect("a response");
         assert!(response.has_notify(NotifyType::INVALID_SYNTAX));
         assert!(response.responder.is_none() && response.authentication.is_none());
         hostile.expect_rejection();
         let again = chain(&hostile.gsa_auth_payloads(2));
-        assert!(
-            hostile
-                .send_request(ExchangeType::GSA_AUTH, 2, &again)
-                .is_none()
-        );
+        assert!(hostile.send_request(ExchangeType::GSA_AUTH, 2, &again).is_none());
         hostile
             .responder
             .handle_timeout(hostile.now + Duration::from_secs(40), &mut hostile.entropy);
@@ -353,21 +288,14 @@ fn auth_covers_reserved_id_bytes_as_sent() {
         let mut sent = chain(&payloads);
         sent.bytes[5..8].copy_from_slice(&[1, 2, 3]);
         hostile.send_request(ExchangeType::GSA_AUTH, 1, &sent);
-        assert_eq!(
-            hostile.poll_registration_event(),
-            accepted,
-            "{signed_reserved:?}"
-        );
+        assert_eq!(hostile.poll_registration_event(), accepted, "{signed_reserved:?}");
     }
 }
 
 #[test]
 fn missing_null_and_unsupported_auth_fail_identically() {
     let sample = HostileInitiator::new().gsa_auth_payloads(1);
-    let null = Authentication::Other {
-        method: AuthenticationMethod::NULL,
-        data: vec![0; 32],
-    };
+    let null = Authentication::Other { method: AuthenticationMethod::NULL, data: vec![0; 32] };
     let rsa = Authentication::Other {
         method: AuthenticationMethod::RSA_DIGITAL_SIGNATURE,
         data: vec![0; 256],
@@ -377,10 +305,8 @@ fn missing_null_and_unsupported_auth_fail_identically() {
         method: AuthenticationMethod(method),
         data: vec![0; 64],
     });
-    let unsigned = Authentication::Signature {
-        algorithm_identifier: vec![0x30, 0],
-        signature: Vec::new(),
-    };
+    let unsigned =
+        Authentication::Signature { algorithm_identifier: vec![0x30, 0], signature: Vec::new() };
     let wrong = Authentication::SharedKey(vec![0; 32]);
     let empty = Authentication::SharedKey(Vec::new());
     let mut responses = Vec::new();
@@ -398,13 +324,9 @@ fn missing_null_and_unsupported_auth_fail_identically() {
         let mut hostile = HostileInitiator::new();
         let mut payloads = vec![sample[0].clone(), sample[2].clone()];
         payloads.extend(auth.map(Payload::Authentication));
-        let response = hostile
-            .send_request(ExchangeType::GSA_AUTH, 1, &chain(&payloads))
-            .expect("a response");
-        assert!(matches!(
-            hostile.expect_rejection(),
-            RejectReason::Authentication(_)
-        ));
+        let response =
+            hostile.send_request(ExchangeType::GSA_AUTH, 1, &chain(&payloads)).expect("a response");
+        assert!(matches!(hostile.expect_rejection(), RejectReason::Authentication(_)));
         assert!(
             hostile.responder.poll_event().is_none(),
             "no registration event after failed authentication"
@@ -424,9 +346,7 @@ fn rejects_auth_from_another_ike_sa() {
         other
     });
     let message = chain(&other.gsa_auth_payloads(1));
-    let response = hostile
-        .send_request(ExchangeType::GSA_AUTH, 1, &message)
-        .expect("a response");
+    let response = hostile.send_request(ExchangeType::GSA_AUTH, 1, &message).expect("a response");
     assert!(response.has_notify(NotifyType::AUTHENTICATION_FAILED));
 }
 
@@ -440,11 +360,7 @@ fn rejection_carries_no_policy_or_keys() {
     ] {
         let mut hostile = HostileInitiator::new();
         let message = chain(&hostile.gsa_auth_payloads(1));
-        assert!(
-            hostile
-                .send_request(ExchangeType::GSA_AUTH, 1, &message)
-                .is_none()
-        );
+        assert!(hostile.send_request(ExchangeType::GSA_AUTH, 1, &message).is_none());
         let Some(Event::Registration { handle, .. }) = hostile.responder.poll_event() else {
             panic!("expected a registration event");
         };
@@ -452,9 +368,8 @@ fn rejection_carries_no_policy_or_keys() {
             .responder
             .reject(hostile.now, handle, rejection, &mut hostile.entropy)
             .expect("an open request");
-        let response = hostile
-            .recv_response(ExchangeType::GSA_AUTH, 1)
-            .expect("a rejection response");
+        let response =
+            hostile.recv_response(ExchangeType::GSA_AUTH, 1).expect("a rejection response");
         assert!(response.authentication.is_some());
         assert!(response.has_notify(rejection.notify_type()));
         assert!(response.policy.is_none() && response.key_download.is_none());
@@ -465,22 +380,14 @@ fn rejection_carries_no_policy_or_keys() {
 fn rejects_create_child_sa() {
     let mut hostile = HostileInitiator::new();
     let message = chain(&hostile.gsa_auth_payloads(1));
-    assert!(
-        hostile
-            .send_request(ExchangeType::GSA_AUTH, 1, &message)
-            .is_none()
-    );
+    assert!(hostile.send_request(ExchangeType::GSA_AUTH, 1, &message).is_none());
     let Some(Event::Registration { handle, .. }) = hostile.responder.poll_event() else {
         panic!("expected a registration event");
     };
     let (now, rejection) = (hostile.now, RegistrationRejection::RegistrationFailed);
-    let result = hostile
-        .responder
-        .reject(now, handle, rejection, &mut hostile.entropy);
+    let result = hostile.responder.reject(now, handle, rejection, &mut hostile.entropy);
     assert_eq!(result, Ok(()));
-    hostile
-        .recv_response(ExchangeType::GSA_AUTH, 1)
-        .expect("a rejection response");
+    hostile.recv_response(ExchangeType::GSA_AUTH, 1).expect("a rejection response");
     let request = chain(&[
         Payload::SecurityAssociation(SecurityAssociation {
             proposals: proposal::build_offer(
@@ -494,10 +401,7 @@ fn rejects_create_child_sa() {
         let response = hostile
             .send_request(ExchangeType::CREATE_CHILD_SA, message_id, &request)
             .expect("a response");
-        assert_eq!(
-            response.notifies,
-            [Notify::without_data(NotifyType::NO_ADDITIONAL_SAS)]
-        );
+        assert_eq!(response.notifies, [Notify::without_data(NotifyType::NO_ADDITIONAL_SAS)]);
         assert!(response.security_association.is_none() && response.nonce.is_none());
         assert!(response.key_exchange.is_none() && !response.has_traffic_selectors);
     }
@@ -515,11 +419,7 @@ fn accepts_ip_fqdn_and_email_group_ids() {
         let mut hostile = HostileInitiator::new();
         let mut payloads = hostile.gsa_auth_payloads(1);
         payloads[2] = Payload::GroupIdentification(group.clone());
-        assert!(
-            hostile
-                .send_request(ExchangeType::GSA_AUTH, 1, &chain(&payloads))
-                .is_none()
-        );
+        assert!(hostile.send_request(ExchangeType::GSA_AUTH, 1, &chain(&payloads)).is_none());
         match hostile.responder.poll_event() {
             Some(Event::Registration { request, .. }) => assert_eq!(request.group, group),
             other => panic!("{other:?}"),

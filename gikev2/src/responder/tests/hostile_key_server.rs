@@ -86,21 +86,11 @@ impl HostileKeyServer {
         config.proposals = vec![IkeProposal::from_key_exchange(KeyExchangeChoice::X25519)];
         config.third_party_capabilities = vec![Proposal::new(1, ProtocolId::ESP, Vec::new())];
         let member = Initiator::new(config, remote(), local(), now, &mut entropy);
-        Self {
-            now,
-            responder,
-            member,
-            entropy,
-            member_messages: Vec::new(),
-        }
+        Self { now, responder, member, entropy, member_messages: Vec::new() }
     }
 
     pub(super) fn sa(&mut self) -> &mut IkeSa {
-        self.responder
-            .sas
-            .values_mut()
-            .next()
-            .expect("the one IKE SA")
+        self.responder.sas.values_mut().next().expect("the one IKE SA")
     }
 
     /// Delivers datagrams in both directions until neither side has any to send.
@@ -130,8 +120,7 @@ impl HostileKeyServer {
     }
 
     pub(super) fn send_to_member(&mut self, datagram: &[u8]) {
-        self.member
-            .handle_datagram(self.now, 0, remote(), local(), datagram, &mut self.entropy);
+        self.member.handle_datagram(self.now, 0, remote(), local(), datagram, &mut self.entropy);
     }
 
     /// Decrypts and records a datagram sent by the member.
@@ -141,16 +130,12 @@ impl HostileKeyServer {
             return;
         }
         let now = self.now;
-        let opened = self
-            .sa()
-            .schedule
-            .open(now, &message, &mut ReassemblyBuffer::default());
+        let opened = self.sa().schedule.open(now, &message, &mut ReassemblyBuffer::default());
         let DecryptOutcome::Complete(chain, _) = opened else {
             panic!("failed to decrypt the member's message");
         };
         let payloads = Payloads::group_by_type(chain.parse().expect("parses")).expect("sorted");
-        self.member_messages
-            .push((message.header.exchange, payloads));
+        self.member_messages.push((message.header.exchange, payloads));
     }
 
     fn expect_registration(&mut self) -> RegistrationHandle {
@@ -166,9 +151,7 @@ impl HostileKeyServer {
         handle: RegistrationHandle,
         grant: RegistrationResponse,
     ) -> Option<initiator::Event> {
-        self.responder
-            .accept(self.now, handle, grant, &mut self.entropy)
-            .expect("an open request");
+        self.responder.accept(self.now, handle, grant, &mut self.entropy).expect("an open request");
         self.run_until_idle();
         self.member.poll_event()
     }
@@ -202,10 +185,7 @@ pub(super) fn gsa() -> GroupSecurityAssociation {
     ];
     let mut policy = DataSaPolicy::new_esp(SPI, any, any, transforms);
     policy.lifetime_seconds = Some(60);
-    GroupSecurityAssociation {
-        policies: vec![SaPolicy::Data(policy)],
-        group_wide: None,
-    }
+    GroupSecurityAssociation { policies: vec![SaPolicy::Data(policy)], group_wide: None }
 }
 
 pub(super) fn data_policy(gsa: &mut GroupSecurityAssociation) -> &mut DataSaPolicy {
@@ -241,10 +221,8 @@ fn member_rejects_transport_mode_and_notifies_key_server() {
             ),
             other => panic!("{other:?}"),
         }
-        let (exchange, request) = server
-            .member_messages
-            .last()
-            .expect("a request to leave the group");
+        let (exchange, request) =
+            server.member_messages.last().expect("a request to leave the group");
         assert_eq!(*exchange, ExchangeType::GSA_REGISTRATION);
         assert_eq!(request.group, Some(Identification::from_group_id(1234)));
         assert!(request.has_notify(NotifyType::NO_PROPOSAL_CHOSEN));
@@ -288,18 +266,12 @@ fn gsa_with_private_attributes() -> GroupSecurityAssociation {
     policy.association = Some(3);
     policy.pseudotime_window_ms = Some(100);
     policy.lifetime_kilobytes = Some(9);
-    policy.unknown = vec![Attribute::Short {
-        attribute_type: 16387,
-        value: 1,
-    }];
+    policy.unknown = vec![Attribute::Short { attribute_type: 16387, value: 1 }];
     gsa.group_wide = Some(GroupWidePolicy {
         pseudotime_ms: Some(1),
         policy_revision: Some(2),
         rekey_span_seconds: Some(3),
-        unknown: vec![Attribute::Long {
-            attribute_type: 16386,
-            value: vec![1, 2, 3],
-        }],
+        unknown: vec![Attribute::Long { attribute_type: 16386, value: vec![1, 2, 3] }],
         ..GroupWidePolicy::default()
     });
     gsa
@@ -319,10 +291,7 @@ fn private_extensions_are_disabled_without_vendor_id() {
     if let crate::responder::ike_sa::State::AwaitingDecision(pending) = &mut server.sa().state {
         pending.supports_rekey_acks = true;
     }
-    let grant = RegistrationResponse {
-        gsa: gsa_with_private_attributes(),
-        ..grant()
-    };
+    let grant = RegistrationResponse { gsa: gsa_with_private_attributes(), ..grant() };
     let registration = match server.accept(handle, grant) {
         Some(initiator::Event::Registered(registration)) => registration,
         other => panic!("{other:?}"),
@@ -339,17 +308,8 @@ fn private_extensions_are_disabled_without_vendor_id() {
     assert_eq!(stripped.group_wide, Some(GroupWidePolicy::default()));
     let mut received = registration.gsa;
     let policy = data_policy(&mut received);
-    assert_eq!(
-        (policy.activation_delay_ms, policy.association),
-        (None, None)
-    );
-    assert_eq!(
-        (policy.pseudotime_window_ms, policy.lifetime_kilobytes),
-        (None, None)
-    );
+    assert_eq!((policy.activation_delay_ms, policy.association), (None, None));
+    assert_eq!((policy.pseudotime_window_ms, policy.lifetime_kilobytes), (None, None));
     let group_wide = received.group_wide.expect("a GW policy");
-    assert_eq!(
-        (group_wide.pseudotime_ms, group_wide.policy_revision),
-        (None, None)
-    );
+    assert_eq!((group_wide.pseudotime_ms, group_wide.policy_revision), (None, None));
 }

@@ -58,8 +58,7 @@ impl<'a> RawAttribute<'a> {
         slot: &mut Option<u16>,
         field: &'static str,
     ) -> Result<(), ParseError> {
-        self.field_location(field)
-            .set_once(slot, self.tv_value(field)?)
+        self.field_location(field).set_once(slot, self.tv_value(field)?)
     }
 
     /// Stores a 4-byte TLV value in `slot`, rejecting duplicates.
@@ -85,10 +84,9 @@ impl<'a> RawAttribute<'a> {
     /// Returns an owned copy of the attribute.
     pub(crate) fn to_attribute(&self) -> Attribute {
         match &self.value {
-            AttributeValue::Short(value) => Attribute::Short {
-                attribute_type: self.attribute_type,
-                value: *value,
-            },
+            AttributeValue::Short(value) => {
+                Attribute::Short { attribute_type: self.attribute_type, value: *value }
+            }
             AttributeValue::Long(reader) => Attribute::Long {
                 attribute_type: self.attribute_type,
                 value: reader.clone().take_rest().to_vec(),
@@ -97,8 +95,7 @@ impl<'a> RawAttribute<'a> {
     }
 
     fn wrong_format_error(&self, field: &'static str, expected: &'static str) -> ParseError {
-        self.field_location(field)
-            .invalid_value_error(expected, self.attribute_type)
+        self.field_location(field).invalid_value_error(expected, self.attribute_type)
     }
 }
 
@@ -112,11 +109,7 @@ pub(crate) struct AttributeReader<'r, 'a> {
 impl<'r, 'a> AttributeReader<'r, 'a> {
     /// Creates a reader that accepts at most `limit` attributes.
     pub(crate) fn new(reader: &'r mut Reader<'a>, limit: usize) -> Self {
-        Self {
-            reader,
-            count: 0,
-            limit,
-        }
+        Self { reader, count: 0, limit }
     }
 
     /// Returns the next attribute, or `None` at the end of the structure.

@@ -97,10 +97,7 @@ impl DataSaPolicy {
         let source = TrafficSelector::parse(reader)?;
         let destination = TrafficSelector::parse(reader)?;
         let transforms = parse_transforms(reader)?;
-        let mut policy = Self {
-            protocol,
-            ..Self::new_esp(spi, source, destination, transforms)
-        };
+        let mut policy = Self { protocol, ..Self::new_esp(spi, source, destination, transforms) };
         let mut attributes = AttributeReader::new(reader, MAX_POLICY_ATTRIBUTES);
         while let Some(attribute) = attributes.next_attribute()? {
             if private.should_skip_attribute(attribute.attribute_type) {

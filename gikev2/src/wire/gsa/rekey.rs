@@ -63,9 +63,9 @@ impl RekeySaPolicy {
                     attribute
                         .store_tlv_u32(&mut policy.initial_message_id, "GSA_INITIAL_MESSAGE_ID")?;
                 }
-                GsaAttributeType::NEXT_SPI => policy
-                    .next_spis
-                    .push(RekeySpi(attribute.fixed_size_tlv_value("GSA_NEXT_SPI")?)),
+                GsaAttributeType::NEXT_SPI => {
+                    policy.next_spis.push(RekeySpi(attribute.fixed_size_tlv_value("GSA_NEXT_SPI")?))
+                }
                 _ => policy.unknown.push(attribute.to_attribute()),
             }
         }

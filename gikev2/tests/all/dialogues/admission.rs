@@ -47,9 +47,7 @@ fn sa_init_counts(pair: &Pair) -> (usize, usize) {
     let count = |to_server| {
         let wire = pair.wire.iter();
         let sa_inits = wire.filter(|it| it.payload[18] == 34 && it.to_server == to_server);
-        sa_inits
-            .filter(|it| it.local == member_address() || it.remote == member_address())
-            .count()
+        sa_inits.filter(|it| it.local == member_address() || it.remote == member_address()).count()
     };
     (count(true), count(false))
 }
@@ -67,10 +65,7 @@ fn member_dropped_at_registration_limit_succeeds_by_retransmitting() {
     assert!(requests > 2, "{requests}");
     assert_eq!(responses, 1, "the only response should be a cookie");
     let with_cookie = requests - 1;
-    assert_eq!(
-        count_rejections(&pair, &RejectReason::RegistrationLimit),
-        with_cookie
-    );
+    assert_eq!(count_rejections(&pair, &RejectReason::RegistrationLimit), with_cookie);
     assert_eq!(pair.server.ike_sa_counts(), (2, 2));
     pair.expect_registration();
     assert_eq!(sa_init_counts(&pair).1, 2);
@@ -151,11 +146,7 @@ fn peers_sharing_an_address_do_not_evict_an_active_handshake() {
     let mut pair = Pair::new(member_config(), server);
     let neighbour = |port| SocketAddr::new(member_address().ip(), port);
     pair.run_for(Duration::from_millis(7));
-    assert_eq!(
-        pair.server.ike_sa_counts(),
-        (1, 1),
-        "IKE_SA_INIT should have been processed"
-    );
+    assert_eq!(pair.server.ike_sa_counts(), (1, 1), "IKE_SA_INIT should have been processed");
     for port in 1..=3 {
         run_sa_init(&mut pair, neighbour(port));
     }
@@ -190,9 +181,7 @@ fn registration_counts_toward_limit_until_caller_responds() {
     assert_eq!(count_rejections(&pair, &RejectReason::RegistrationLimit), 1);
     let (handle, _) = pair.open_registrations.remove(0);
     let grant = crate::support::grants::default_grant();
-    pair.server
-        .accept(pair.now, handle, grant, &mut pair.entropy)
-        .expect("an open request");
+    pair.server.accept(pair.now, handle, grant, &mut pair.entropy).expect("an open request");
     pair.expect_registration();
     add_half_open_sa(&mut pair, 1);
     assert_eq!(pair.server.ike_sa_counts(), (2, 1));
@@ -207,10 +196,7 @@ fn reregistration_on_existing_ike_sa_bypasses_limit() {
     add_half_open_sa(&mut pair, 1);
     add_half_open_sa(&mut pair, 2);
     let parameters = registration_parameters();
-    assert!(
-        pair.member
-            .register(pair.now, parameters, &mut pair.entropy)
-    );
+    assert!(pair.member.register(pair.now, parameters, &mut pair.entropy));
     pair.expect_registration();
     assert_eq!(count_rejections(&pair, &RejectReason::RegistrationLimit), 1);
 }
@@ -229,10 +215,7 @@ fn reconnecting_member_keeps_only_newest_ike_sas() {
     }
     // The newest IKE SA must still be usable.
     let parameters = registration_parameters();
-    assert!(
-        pair.member
-            .register(pair.now, parameters, &mut pair.entropy)
-    );
+    assert!(pair.member.register(pair.now, parameters, &mut pair.entropy));
     pair.expect_registration();
 }
 
@@ -275,9 +258,7 @@ fn detects_on_path_proposal_downgrade() {
     assert!(pair.open_registrations.is_empty());
     assert_eq!(IkeProposal::DEFAULT[1], weak);
     assert!(
-        pair.rejections()
-            .iter()
-            .any(|reason| matches!(reason, RejectReason::Authentication(_)))
+        pair.rejections().iter().any(|reason| matches!(reason, RejectReason::Authentication(_)))
     );
 }
 
@@ -292,10 +273,7 @@ fn new_admission_settings_apply_only_to_new_ike_sas() {
     };
     pair.server.set_admission_settings(admission);
     let parameters = registration_parameters();
-    assert!(
-        pair.member
-            .register(pair.now, parameters, &mut pair.entropy)
-    );
+    assert!(pair.member.register(pair.now, parameters, &mut pair.entropy));
     let again = pair.expect_registration();
     assert_eq!(
         again.proposal,
@@ -344,10 +322,7 @@ fn authorization_uses_the_address_that_receives_the_keys() {
     pair.drain_outputs();
     assert_eq!(pair.open_registrations[0].1.remote, member_address());
     let response = pair.wire.last().expect("a response");
-    assert_eq!(
-        (response.to_server, response.remote),
-        (false, member_address())
-    );
+    assert_eq!((response.to_server, response.remote), (false, member_address()));
 }
 
 #[test]
@@ -361,10 +336,7 @@ fn keys_are_retransmitted_only_to_authorized_address_behind_nat() {
     pair.drain_outputs();
     assert_eq!(pair.open_registrations[0].1.remote, other_address);
     let sent = pair.wire.len();
-    pair.inject_to_server(
-        SocketAddr::from(([198, 51, 100, 77], 40_500)),
-        &auth_request,
-    );
+    pair.inject_to_server(SocketAddr::from(([198, 51, 100, 77], 40_500)), &auth_request);
     pair.drain_outputs();
     assert_eq!(pair.wire.len(), sent);
 }

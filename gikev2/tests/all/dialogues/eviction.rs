@@ -28,17 +28,11 @@ use crate::support::{Decision, Pair, member_config, server_config};
 /// Adds a member at `leaf` and runs a full registration for it.
 fn join(tree: &mut KeyTree, leaf: u32, signer: &PrivateKey) -> (Instant, Receiver) {
     let mut entropy = SeededEntropy::new(u64::from(leaf) + 1000);
-    let change = tree
-        .plan_member_join(leaf, &mut entropy)
-        .expect("a free leaf");
+    let change = tree.plan_member_join(leaf, &mut entropy).expect("a free leaf");
     tree.apply(&change).expect("a fresh plan");
-    let keys = tree
-        .build_registration_keys(leaf, &grants::rekey_material())
-        .expect("a member");
-    let (algorithm, auth_key) = (
-        signer.algorithm().algorithm_identifier(),
-        signer.public_key_spki().to_vec(),
-    );
+    let keys = tree.build_registration_keys(leaf, &grants::rekey_material()).expect("a member");
+    let (algorithm, auth_key) =
+        (signer.algorithm().algorithm_identifier(), signer.public_key_spki().to_vec());
     let mut pair = Pair::with_seed(member_config(), server_config(), u64::from(leaf) + 1);
     let mut keys = Some(keys);
     pair.decide = Box::new(move |_| {
@@ -58,10 +52,7 @@ fn join(tree: &mut KeyTree, leaf: u32, signer: &PrivateKey) -> (Instant, Receive
         material == &grants::rekey_material(),
         "the Rekey SA key must unwrap through the key tree"
     );
-    assert_eq!(
-        registration.working_key_path.key_ids().count(),
-        usize::from(TREE_DEPTH)
-    );
+    assert_eq!(registration.working_key_path.key_ids().count(), usize::from(TREE_DEPTH));
     let receiver = Receiver::from_registration(pair.now, &mut registration)
         .expect("usable")
         .expect("a Rekey SA");
@@ -72,10 +63,7 @@ fn join(tree: &mut KeyTree, leaf: u32, signer: &PrivateKey) -> (Instant, Receive
 /// remaining members.
 fn build_eviction(keys: MemberExclusionKeys, signer: &dyn Signer) -> Vec<Vec<u8>> {
     let gsa = GroupSecurityAssociation {
-        policies: vec![SaPolicy::Rekey(grants::rekey_policy(
-            SECOND_REKEY_SPI,
-            None,
-        ))],
+        policies: vec![SaPolicy::Rekey(grants::rekey_policy(SECOND_REKEY_SPI, None))],
         group_wide: Some(grants::group_wide(false)),
     };
     let message = RekeyMessage {
@@ -90,13 +78,8 @@ fn build_eviction(keys: MemberExclusionKeys, signer: &dyn Signer) -> Vec<Vec<u8>
         deletes: &[],
         notifies: &[],
     };
-    sender::build(
-        &message,
-        &rekey_sa_keys(&grants::rekey_material()),
-        signer,
-        None,
-    )
-    .expect("a message")
+    sender::build(&message, &rekey_sa_keys(&grants::rekey_material()), signer, None)
+        .expect("a message")
 }
 
 #[test]
@@ -105,23 +88,16 @@ fn only_remaining_members_can_decrypt_after_eviction() {
     let mut tree = KeyTree::new();
     // Include siblings of an evicted member, and members of both nearby and distant subtrees.
     let leaves = [0, 1, 2, 4, 17, 300, 16_383];
-    let mut members: BTreeMap<u32, (Instant, Receiver)> = leaves
-        .into_iter()
-        .map(|leaf| (leaf, join(&mut tree, leaf, &signer)))
-        .collect();
+    let mut members: BTreeMap<u32, (Instant, Receiver)> =
+        leaves.into_iter().map(|leaf| (leaf, join(&mut tree, leaf, &signer))).collect();
 
     let mut entropy = SeededEntropy::new(5);
     let evicted = [1, 300];
-    let change = tree
-        .plan_member_exclusion(&evicted, &mut entropy)
-        .expect("members");
+    let change = tree.plan_member_exclusion(&evicted, &mut entropy).expect("members");
     tree.apply(&change).expect("a fresh plan");
     let new_material = Secret::random(68, &mut entropy);
-    let first = build_eviction(
-        tree.build_exclusion_keys(&change, &new_material)
-            .expect("keys"),
-        &signer,
-    );
+    let first =
+        build_eviction(tree.build_exclusion_keys(&change, &new_material).expect("keys"), &signer);
 
     // The second message uses the new Rekey SA. It delivers new TEKs and deletes all old data SAs.
     let spi = Spi(0xc0ff_ee07);
@@ -131,10 +107,7 @@ fn only_remaining_members_can_decrypt_after_eviction() {
         spi: SECOND_REKEY_SPI,
         message_id: 0,
         gsa: Some(&gsa),
-        keys: KeyUpdate {
-            data: vec![(spi, &key)],
-            ..KeyUpdate::default()
-        },
+        keys: KeyUpdate { data: vec![(spi, &key)], ..KeyUpdate::default() },
         deletes: &[Delete::for_all_data_sas()],
         notifies: &[],
     };
@@ -154,9 +127,7 @@ fn only_remaining_members_can_decrypt_after_eviction() {
             // the new keys.
             assert!(matches!(
                 receiver.handle_rekey(*now + Duration::from_secs(1), &first[0]),
-                Ok(RekeyOutcome::Duplicate {
-                    acknowledgement: None
-                })
+                Ok(RekeyOutcome::Duplicate { acknowledgement: None })
             ));
             assert_eq!(
                 receiver.handle_rekey(*now, &second[0]).err(),
@@ -168,10 +139,7 @@ fn only_remaining_members_can_decrypt_after_eviction() {
         assert_eq!(message.new_rekey, Some(SECOND_REKEY_SPI), "leaf {leaf}");
         assert!(message.acknowledgement.is_some());
         let message = expect_accepted(receiver, *now, &second);
-        assert!(
-            message.data[0].1 == key && message.deletes.all_data,
-            "leaf {leaf}"
-        );
+        assert!(message.data[0].1 == key && message.deletes.all_data, "leaf {leaf}");
         assert!(matches!(
             receiver.handle_rekey(*now, &second[0]),
             Ok(RekeyOutcome::Duplicate { .. })
@@ -189,9 +157,7 @@ fn evicted_members_keys_unwrap_no_new_key() {
         tree.apply(&change).expect("fresh");
     }
     let material = Secret::random(68, &mut entropy);
-    let member_keys = tree
-        .build_registration_keys(7, &material)
-        .expect("a member");
+    let member_keys = tree.build_registration_keys(7, &material).expect("a member");
     let mut known = vec![(member_keys.leaf_key_id, member_keys.leaf_key)];
     for wrapped in member_keys.wrap_keys.iter().rev() {
         let key = known
@@ -202,13 +168,9 @@ fn evicted_members_keys_unwrap_no_new_key() {
             wrap::unwrap(&key.expect("the child node's key"), &wrapped.encrypted).expect("unwraps");
         known.push((wrapped.key_id, key));
     }
-    let change = tree
-        .plan_member_exclusion(&[7], &mut entropy)
-        .expect("a member");
+    let change = tree.plan_member_exclusion(&[7], &mut entropy).expect("a member");
     tree.apply(&change).expect("fresh");
-    let keys = tree
-        .build_exclusion_keys(&change, &Secret::random(68, &mut entropy))
-        .expect("keys");
+    let keys = tree.build_exclusion_keys(&change, &Secret::random(68, &mut entropy)).expect("keys");
     let sent: Vec<&WrappedKey> = keys.sa_keys.iter().chain(&keys.wrap_keys).collect();
     assert!(!sent.is_empty());
     for wrapped in sent {
@@ -227,13 +189,9 @@ fn eviction_from_full_subtree_sends_four_keys_per_level() {
         let change = tree.plan_member_join(leaf, &mut entropy).expect("free");
         tree.apply(&change).expect("fresh");
     }
-    let change = tree
-        .plan_member_exclusion(&[10], &mut entropy)
-        .expect("a member");
+    let change = tree.plan_member_exclusion(&[10], &mut entropy).expect("a member");
     tree.apply(&change).expect("fresh");
-    let keys = tree
-        .build_exclusion_keys(&change, &Secret::random(68, &mut entropy))
-        .expect("keys");
+    let keys = tree.build_exclusion_keys(&change, &Secret::random(68, &mut entropy)).expect("keys");
     // Expect 3 keys for the sibling leaves, 4 for each of the two full levels above, and 1 for each
     // level with a single child.
     assert_eq!(keys.wrap_keys.len(), 3 + 4 + 4 + 3);
@@ -249,15 +207,11 @@ fn prunes_empty_branches_and_reuses_leaves() {
         tree.apply(&change).expect("fresh");
     }
     assert_eq!(tree.first_free_leaf(), Some(2));
-    let change = tree
-        .plan_member_exclusion(&[5000], &mut entropy)
-        .expect("a member");
+    let change = tree.plan_member_exclusion(&[5000], &mut entropy).expect("a member");
     tree.apply(&change).expect("fresh");
     assert_eq!(tree.export_nodes().count(), 2 + usize::from(TREE_DEPTH) - 1);
     assert_eq!(tree.occupied_leaves().collect::<Vec<_>>(), [0, 1]);
-    let change = tree
-        .plan_member_exclusion(&[0, 1], &mut entropy)
-        .expect("members");
+    let change = tree.plan_member_exclusion(&[0, 1], &mut entropy).expect("members");
     tree.apply(&change).expect("fresh");
     assert_eq!(tree.export_nodes().count(), 0);
     assert_eq!(tree.first_free_leaf(), Some(0));
@@ -275,10 +229,7 @@ fn rejects_invalid_requests_and_stale_plans() {
     assert_eq!(tree.apply(&stale), Err(KeyTreeError::Stale));
     assert_eq!(tree.apply(&first), Err(KeyTreeError::Stale));
     assert_eq!(tree.export_nodes().count(), before);
-    assert_eq!(
-        tree.plan_member_join(3, &mut entropy).err(),
-        Some(KeyTreeError::LeafInUse(3))
-    );
+    assert_eq!(tree.plan_member_join(3, &mut entropy).err(), Some(KeyTreeError::LeafInUse(3)));
     assert_eq!(
         tree.plan_member_join(MAX_LEAVES, &mut entropy).err(),
         Some(KeyTreeError::NoSuchLeaf(MAX_LEAVES))
@@ -287,19 +238,12 @@ fn rejects_invalid_requests_and_stale_plans() {
         tree.plan_member_exclusion(&[4], &mut entropy).err(),
         Some(KeyTreeError::LeafFree(4))
     );
-    assert!(
-        tree.build_registration_keys(4, &grants::rekey_material())
-            .is_err()
-    );
+    assert!(tree.build_registration_keys(4, &grants::rekey_material()).is_err());
 }
 
 fn export_nodes(tree: &KeyTree) -> Vec<TreeNode> {
     tree.export_nodes()
-        .map(|(position, key_id, key)| TreeNode {
-            position,
-            key_id,
-            key: key.clone_secret(),
-        })
+        .map(|(position, key_id, key)| TreeNode { position, key_id, key: key.clone_secret() })
         .collect()
 }
 
@@ -324,25 +268,16 @@ fn export_round_trips_and_malformed_import_fails() {
         KeyTree::from_nodes(without_parent, tree.next_key_id()).err(),
         Some(KeyTreeError::Malformed)
     );
-    assert_eq!(
-        KeyTree::from_nodes(export_nodes(&tree), 2).err(),
-        Some(KeyTreeError::Malformed)
-    );
+    assert_eq!(KeyTree::from_nodes(export_nodes(&tree), 2).err(), Some(KeyTreeError::Malformed));
     let mut twice = export_nodes(&tree);
     twice.extend(export_nodes(&tree));
-    assert_eq!(
-        KeyTree::from_nodes(twice, tree.next_key_id()).err(),
-        Some(KeyTreeError::Malformed)
-    );
+    assert_eq!(KeyTree::from_nodes(twice, tree.next_key_id()).err(), Some(KeyTreeError::Malformed));
     let outside = TreeNode {
         position: TreePosition { level: 1, index: 4 },
         key_id: 1,
         key: Secret::random(32, &mut entropy),
     };
-    assert_eq!(
-        KeyTree::from_nodes([outside], 2).err(),
-        Some(KeyTreeError::Malformed)
-    );
+    assert_eq!(KeyTree::from_nodes([outside], 2).err(), Some(KeyTreeError::Malformed));
 }
 
 /// A member's key tree state, without the rest of the protocol.
@@ -359,19 +294,12 @@ impl TreeMember {
         let default_wrap_key = Secret::random(32, entropy);
         let encrypted = wrap::wrap(&default_wrap_key, keys.leaf_key.as_bytes()).expect("wraps");
         let mut wrap_keys = keys.wrap_keys;
-        wrap_keys.push(WrappedKey {
-            key_id: keys.leaf_key_id,
-            kwk_id: 0,
-            encrypted,
-        });
+        wrap_keys.push(WrappedKey { key_id: keys.leaf_key_id, kwk_id: 0, encrypted });
         let unwrapped = WorkingKeyPath::default()
             .unwrap_sa_key(&default_wrap_key, &[keys.sa_key], &wrap_keys)
             .expect("a path");
         assert!(&unwrapped.key == material);
-        Self {
-            path: unwrapped.path.expect("new keys"),
-            default_wrap_key,
-        }
+        Self { path: unwrapped.path.expect("new keys"), default_wrap_key }
     }
 }
 

@@ -178,12 +178,7 @@ fn sa_init_flood_stays_within_limits() {
         let mut sa_init = genuine.clone();
         entropy.fill(&mut sa_init[..8]);
         let source = SocketAddr::from((
-            [
-                203,
-                0,
-                113,
-                u8::try_from(entropy.random_below(200)).expect("small"),
-            ],
+            [203, 0, 113, u8::try_from(entropy.random_below(200)).expect("small")],
             848,
         ));
         pair.inject_to_server(source, &sa_init);

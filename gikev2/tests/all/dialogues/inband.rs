@@ -35,8 +35,7 @@ fn new_key() -> InbandRekey {
 }
 
 fn send(pair: &mut Pair, ike_sa: IkeSaHandle, rekey: &InbandRekey) -> Result<(), InbandRekeyError> {
-    pair.server
-        .send_inband_rekey(pair.now, ike_sa, rekey, &mut pair.entropy)
+    pair.server.send_inband_rekey(pair.now, ike_sa, rekey, &mut pair.entropy)
 }
 
 fn expect_rekey(pair: &mut Pair) -> Box<Received> {
@@ -137,10 +136,7 @@ fn fragments_large_inband_rekey() {
             group_wide: Some(grants::group_wide(false)),
         },
         rekey: None,
-        data: spis
-            .iter()
-            .map(|spi| (*spi, sequential_key(7, 36)))
-            .collect(),
+        data: spis.iter().map(|spi| (*spi, sequential_key(7, 36))).collect(),
     };
     send(&mut pair, ike_sa, &rekey).expect("sent");
     assert_eq!(expect_rekey(&mut pair).data.len(), 20);
@@ -167,10 +163,8 @@ fn inband_deletes_behave_like_rekey_deletes() {
     assert!(rekey.gsa.is_none() && rekey.data.is_empty());
     assert_eq!(rekey.deletes.data, [grants::DATA_SPI]);
     pair.run_for(Duration::from_millis(100));
-    let exclusion = InbandRekey::Deletes(vec![
-        Delete::for_all_data_sas(),
-        Delete::new_member_exclusion(),
-    ]);
+    let exclusion =
+        InbandRekey::Deletes(vec![Delete::for_all_data_sas(), Delete::new_member_exclusion()]);
     send(&mut pair, ike_sa, &exclusion).expect("sent");
     let rekey = expect_rekey(&mut pair);
     assert!(rekey.deletes.all_data && rekey.deletes.excluded);
@@ -183,10 +177,7 @@ fn an_inband_rekey_can_replace_the_rekey_sa() {
     let (mut pair, mut receiver) = registered_member(&signer, 0);
     let ike_sa = pair.open_registrations[0].0.ike_sa();
     let gsa = GroupSecurityAssociation {
-        policies: vec![SaPolicy::Rekey(grants::rekey_policy(
-            SECOND_REKEY_SPI,
-            None,
-        ))],
+        policies: vec![SaPolicy::Rekey(grants::rekey_policy(SECOND_REKEY_SPI, None))],
         group_wide: Some(grants::group_wide(false)),
     };
     let material = sequential_key(0x55, 68);
@@ -197,9 +188,7 @@ fn an_inband_rekey_can_replace_the_rekey_sa() {
     };
     send(&mut pair, ike_sa, &rekey).expect("sent");
     let rekey = expect_rekey(&mut pair);
-    let new = receiver
-        .handle_inband_rekey(pair.now, &rekey)
-        .expect("usable");
+    let new = receiver.handle_inband_rekey(pair.now, &rekey).expect("usable");
     assert_eq!(new, Some(SECOND_REKEY_SPI));
     assert_eq!(receiver.active_spi(), Some(SECOND_REKEY_SPI));
     let gsa = new_data_sa(Spi(0xc0ff_ee03));
@@ -219,18 +208,12 @@ fn an_inband_rekey_can_replace_the_rekey_sa() {
     expect_accepted(&mut receiver, pair.now, &over_new.expect("a message"));
     // The old Rekey SA stays valid for the deactivation delay (DTD), unless it is explicitly
     // deleted by SPI.
-    expect_accepted(
-        &mut receiver,
-        pair.now,
-        &example_rekey(0, &signer, NO_FRAGMENTATION),
-    );
+    expect_accepted(&mut receiver, pair.now, &example_rekey(0, &signer, NO_FRAGMENTATION));
     pair.run_for(Duration::from_millis(100));
     let delete = InbandRekey::Deletes(vec![Delete::Rekey(vec![grants::REKEY_SPI])]);
     send(&mut pair, ike_sa, &delete).expect("sent");
     let rekey = expect_rekey(&mut pair);
-    receiver
-        .handle_inband_rekey(pair.now, &rekey)
-        .expect("usable");
+    receiver.handle_inband_rekey(pair.now, &rekey).expect("usable");
     let late = receiver.handle_rekey(pair.now, &example_rekey(1, &signer, NO_FRAGMENTATION)[0]);
     assert!(late.is_err(), "{late:?}");
 }
@@ -255,9 +238,7 @@ fn key_server_rejects_attributes_forbidden_in_inband_rekey() {
     };
     type Mutation = fn(&mut GroupSecurityAssociation);
     let changes: [(&str, Mutation); 5] = [
-        ("GSA_INITIAL_MESSAGE_ID", |gsa| {
-            rekey_policy_mut(gsa).initial_message_id = Some(4)
-        }),
+        ("GSA_INITIAL_MESSAGE_ID", |gsa| rekey_policy_mut(gsa).initial_message_id = Some(4)),
         ("GSA_NEXT_SPI of the Rekey SA", |gsa| {
             rekey_policy_mut(gsa).next_spis = vec![RekeySpi([9; 16])];
         }),
@@ -269,16 +250,11 @@ fn key_server_rejects_attributes_forbidden_in_inband_rekey() {
         ("GCAUTH", |gsa| {
             *rekey_policy_mut(gsa) = grants::rekey_policy(SECOND_REKEY_SPI, Some(grants::ED25519));
         }),
-        ("GWP_SENDER_ID_BITS", |gsa| {
-            gsa.group_wide = Some(grants::group_wide(true))
-        }),
+        ("GWP_SENDER_ID_BITS", |gsa| gsa.group_wide = Some(grants::group_wide(true))),
     ];
     for (label, change) in changes {
         let outcome = send(&mut pair, ike_sa, &mutated_rekey(change));
-        assert!(
-            matches!(outcome, Err(InbandRekeyError::Content(_))),
-            "{label}: {outcome:?}"
-        );
+        assert!(matches!(outcome, Err(InbandRekeyError::Content(_))), "{label}: {outcome:?}");
     }
     assert!(inband_packets(&pair, false).is_empty());
     send(&mut pair, ike_sa, &mutated_rekey(|_| {})).expect("the unmodified rekey is valid");
@@ -297,8 +273,7 @@ fn delete_waits_for_inband_response_and_timeout_drops_ike_sa() {
     let (mut pair, ike_sa) = registered_pair();
     let started_at = pair.now;
     send(&mut pair, ike_sa, &new_key()).expect("sent");
-    pair.server
-        .delete_ike_sa(pair.now, ike_sa, &mut pair.entropy);
+    pair.server.delete_ike_sa(pair.now, ike_sa, &mut pair.entropy);
     expect_rekey(&mut pair);
     assert!(matches!(pair.run_until_event(), Event::Deleted));
     assert!(
@@ -343,17 +318,10 @@ fn keep_ike_sa_deadline_survives_other_exchanges() {
 
     let now = pair.now;
     let group = &parameters.group;
-    assert!(
-        pair.member
-            .leave_group(now, group, false, &mut pair.entropy)
-    );
+    assert!(pair.member.leave_group(now, group, false, &mut pair.entropy));
     assert!(matches!(pair.run_until_event(), Event::Left));
     pair.run_for(idle);
-    assert_eq!(
-        pair.server.ike_sa_counts(),
-        (1, 0),
-        "after leaving the group"
-    );
+    assert_eq!(pair.server.ike_sa_counts(), (1, 0), "after leaving the group");
 
     let rejection = responder::RegistrationRejection::RegistrationFailed;
     pair.decide = Box::new(move |_| crate::support::Decision::Reject(rejection));
@@ -364,11 +332,7 @@ fn keep_ike_sa_deadline_survives_other_exchanges() {
     assert_eq!(pair.server.ike_sa_counts(), (1, 0), "after a rejection");
 
     pair.run_for(Duration::from_secs(50));
-    assert_eq!(
-        pair.server.ike_sa_counts(),
-        (0, 0),
-        "the SA must close after the deadline"
-    );
+    assert_eq!(pair.server.ike_sa_counts(), (0, 0), "the SA must close after the deadline");
 }
 
 #[test]

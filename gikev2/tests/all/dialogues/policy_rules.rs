@@ -87,18 +87,11 @@ fn registration_rekey_sa_requires_exactly_one_gcauth() {
 #[test]
 fn gcauth_has_algorithm_attribute_only_for_signatures() {
     let signature = Transform::new_rekey_signature_authentication(grants::ED25519);
-    assert_eq!(
-        signature.id,
-        GroupControllerAuthenticationId::DIGITAL_SIGNATURE.0
-    );
+    assert_eq!(signature.id, GroupControllerAuthenticationId::DIGITAL_SIGNATURE.0);
     assert_eq!(TransformAttributeType::SIGNATURE_ALGORITHM_IDENTIFIER.0, 18);
     assert_eq!(signature.signature_algorithm(), Some(grants::ED25519));
     assert_eq!(signature.attributes.len(), 1);
-    assert!(
-        Transform::new_implicit_rekey_authentication()
-            .attributes
-            .is_empty()
-    );
+    assert!(Transform::new_implicit_rekey_authentication().attributes.is_empty());
     let without = rekey_setup_error(|grant| {
         let gcauth = rekey_policy_mut(grant).transforms.last_mut();
         gcauth.expect("GCAUTH").attributes.clear();
@@ -113,18 +106,12 @@ fn rejects_group_with_unsigned_rekeys() {
         transforms.pop();
         transforms.push(Transform::new_implicit_rekey_authentication());
     });
-    assert_eq!(
-        implicit,
-        "the Rekey SA policy does not specify signed rekeys"
-    );
+    assert_eq!(implicit, "the Rekey SA policy does not specify signed rekeys");
 }
 
 #[test]
 fn signed_rekeys_need_an_auth_key_at_registration() {
-    assert_eq!(
-        rekey_setup_error(|grant| grant.keys.auth_key = None),
-        "no AUTH_KEY"
-    );
+    assert_eq!(rekey_setup_error(|grant| grant.keys.auth_key = None), "no AUTH_KEY");
 }
 
 #[test]
@@ -161,10 +148,7 @@ fn aead_cipher_requires_absent_or_none_integrity() {
     }));
     let in_rekey_sa = violated_rule(move |grant| rekey_policy_mut(grant).transforms.push(real()));
     let in_data_sa = violated_rule(move |grant| data_policy_mut(grant).transforms.push(real()));
-    assert_eq!(
-        (in_rekey_sa, in_data_sa),
-        (FORBIDDEN_TRANSFORM_ERROR, FORBIDDEN_TRANSFORM_ERROR)
-    );
+    assert_eq!((in_rekey_sa, in_data_sa), (FORBIDDEN_TRANSFORM_ERROR, FORBIDDEN_TRANSFORM_ERROR));
 }
 
 #[test]
@@ -174,10 +158,7 @@ fn data_sa_requires_sequence_numbers_transform() {
             .transforms
             .retain(|transform| transform.transform_type != TransformType::SEQUENCE_NUMBERS);
     });
-    assert_eq!(
-        without,
-        "a data SA does not specify 32-bit sequence numbers"
-    );
+    assert_eq!(without, "a data SA does not specify 32-bit sequence numbers");
 }
 
 #[test]
@@ -208,9 +189,6 @@ fn rejects_ah_with_or_without_esp() {
     let alone = violated_rule(|grant| data_policy_mut(grant).protocol = ProtocolId::AH);
     assert_eq!(
         (with_esp, alone),
-        (
-            "a data SA's protocol is not ESP",
-            "a data SA's protocol is not ESP"
-        )
+        ("a data SA's protocol is not ESP", "a data SA's protocol is not ESP")
     );
 }

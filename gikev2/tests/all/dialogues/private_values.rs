@@ -19,10 +19,7 @@ use crate::support::group::{
 };
 use crate::support::{Decision, Pair, grants, member_config, server_config};
 
-const PRIVATE_ATTRIBUTE: Attribute = Attribute::Short {
-    attribute_type: 20_000,
-    value: 1,
-};
+const PRIVATE_ATTRIBUTE: Attribute = Attribute::Short { attribute_type: 20_000, value: 1 };
 
 /// Sets every private attribute.
 fn set_private_attributes(gsa: &mut GroupSecurityAssociation) {
@@ -58,11 +55,7 @@ fn vendor_id_sent(pair: &Pair, to_server: bool) -> bool {
     pair.wire
         .iter()
         .filter(|it| it.to_server == to_server)
-        .any(|it| {
-            it.payload
-                .windows(VENDOR_ID.len())
-                .any(|bytes| bytes == VENDOR_ID)
-        })
+        .any(|it| it.payload.windows(VENDOR_ID.len()).any(|bytes| bytes == VENDOR_ID))
 }
 
 #[test]
@@ -119,10 +112,7 @@ fn ignores_private_values_in_third_party_rekeys() {
         let mut gsa = new_data_sa(spi);
         set_private_attributes(&mut gsa);
         let key = grants::sequential_key(7, 36);
-        let keys = KeyUpdate {
-            data: vec![(spi, &key)],
-            ..KeyUpdate::default()
-        };
+        let keys = KeyUpdate { data: vec![(spi, &key)], ..KeyUpdate::default() };
         let rekey = build_rekey(0, Some(&gsa), keys, &[], &ed25519_private_key());
         let message = expect_accepted(&mut receiver, now, &[rekey]);
         assert_eq!(message.acknowledgement.is_some(), is_getvpn);
@@ -131,14 +121,8 @@ fn ignores_private_values_in_third_party_rekeys() {
             assert_eq!(received_gsa, gsa);
         } else {
             let policy = received_gsa.data_sa_policies().next().expect("a data SA");
-            assert_eq!(
-                (policy.association, policy.activation_delay_ms),
-                (None, None)
-            );
-            assert_eq!(
-                (policy.encapsulation, policy.pseudotime_window_ms),
-                (None, None)
-            );
+            assert_eq!((policy.association, policy.activation_delay_ms), (None, None));
+            assert_eq!((policy.encapsulation, policy.pseudotime_window_ms), (None, None));
             assert_eq!(received_gsa.without_private_attributes(), new_data_sa(spi));
         }
     }
@@ -167,9 +151,6 @@ fn third_party_rekey_sa_retires_immediately_without_explicit_delay() {
         let deletion = [delete_data(grants::DATA_SPI)];
         let rekey_on_old_sa = build_rekey(1, None, KeyUpdate::default(), &deletion, &signer);
         let later = now + Duration::from_secs(1);
-        assert_eq!(
-            receiver.handle_rekey(later, &rekey_on_old_sa).is_ok(),
-            is_getvpn
-        );
+        assert_eq!(receiver.handle_rekey(later, &rekey_on_old_sa).is_ok(), is_getvpn);
     }
 }

@@ -41,14 +41,8 @@ fn assert_registers(key_type: KeyType, choice: KeyExchangeChoice) {
     let registration = pair.expect_registration();
     assert_eq!(registration.peer, Identification::from_fqdn(SERVER));
     let request = &pair.open_registrations[0].1;
-    let certificate = request
-        .certificate
-        .as_ref()
-        .expect("the member's certificate");
-    assert_eq!(
-        certificate.subject_alt_names(),
-        [Identification::from_fqdn(MEMBER)]
-    );
+    let certificate = request.certificate.as_ref().expect("the member's certificate");
+    assert_eq!(certificate.subject_alt_names(), [Identification::from_fqdn(MEMBER)]);
 }
 
 #[test]
@@ -80,10 +74,7 @@ fn expect_server_rejection(mut pair: Pair) -> AuthenticationError {
         Event::Failed(InitiatorError::RejectedByPeer) => {}
         other => panic!("{other:?}"),
     }
-    assert!(
-        pair.open_registrations.is_empty(),
-        "no registration event must be emitted"
-    );
+    assert!(pair.open_registrations.is_empty(), "no registration event must be emitted");
     match pair.rejections().as_slice() {
         [RejectReason::Authentication(error)] => error.clone(),
         other => panic!("{other:?}"),
@@ -104,44 +95,29 @@ fn rejects_expired_member_certificate() {
     let server = ca.issue(SERVER, KeyType::Ed25519, VALID_YEARS, ca.anchors());
     let error = expect_server_rejection(pair(member, server));
     assert!(
-        matches!(
-            error,
-            AuthenticationError::Certificate(CertificateError::Expired { .. })
-        ),
+        matches!(error, AuthenticationError::Certificate(CertificateError::Expired { .. })),
         "{error:?}"
     );
 }
 
 #[test]
 fn rejects_member_certificate_from_untrusted_ca() {
-    let (trusted, untrusted) = (
-        TestCa::new("getvpn test authority"),
-        TestCa::new("getvpn test authority"),
-    );
+    let (trusted, untrusted) =
+        (TestCa::new("getvpn test authority"), TestCa::new("getvpn test authority"));
     let member = untrusted.issue(MEMBER, KeyType::Ed25519, VALID_YEARS, trusted.anchors());
     let server = trusted.issue(SERVER, KeyType::Ed25519, VALID_YEARS, trusted.anchors());
     let error = expect_server_rejection(pair(member, server));
-    assert!(
-        matches!(error, AuthenticationError::Certificate(_)),
-        "{error:?}"
-    );
+    assert!(matches!(error, AuthenticationError::Certificate(_)), "{error:?}");
 }
 
 #[test]
 fn rejects_identity_not_in_certificate() {
     let ca = TestCa::new("getvpn test authority");
-    let member = ca.issue(
-        "m-2.member.getvpn",
-        KeyType::Ed25519,
-        VALID_YEARS,
-        ca.anchors(),
-    );
+    let member = ca.issue("m-2.member.getvpn", KeyType::Ed25519, VALID_YEARS, ca.anchors());
     let server = ca.issue(SERVER, KeyType::Ed25519, VALID_YEARS, ca.anchors());
     let error = expect_server_rejection(pair(member, server));
-    let expected = matches!(
-        error,
-        AuthenticationError::Certificate(CertificateError::NameNotCovered { .. })
-    );
+    let expected =
+        matches!(error, AuthenticationError::Certificate(CertificateError::NameNotCovered { .. }));
     assert!(expected, "{error:?}");
 }
 
@@ -149,22 +125,14 @@ fn rejects_identity_not_in_certificate() {
 fn rejects_signature_from_wrong_key() {
     let ca = TestCa::new("getvpn test authority");
     let mut member = ca.issue(MEMBER, KeyType::Ed25519, VALID_YEARS, ca.anchors());
-    member.signer = ca
-        .issue(MEMBER, KeyType::Ed25519, VALID_YEARS, ca.anchors())
-        .signer;
+    member.signer = ca.issue(MEMBER, KeyType::Ed25519, VALID_YEARS, ca.anchors()).signer;
     let server = ca.issue(SERVER, KeyType::Ed25519, VALID_YEARS, ca.anchors());
-    assert_eq!(
-        expect_server_rejection(pair(member, server)),
-        AuthenticationError::Signature
-    );
+    assert_eq!(expect_server_rejection(pair(member, server)), AuthenticationError::Signature);
 }
 
 #[test]
 fn rejects_key_server_certificate_from_untrusted_ca() {
-    let (trusted, untrusted) = (
-        TestCa::new("getvpn test authority"),
-        TestCa::new("somebody else"),
-    );
+    let (trusted, untrusted) = (TestCa::new("getvpn test authority"), TestCa::new("somebody else"));
     let member = trusted.issue(MEMBER, KeyType::Ed25519, VALID_YEARS, trusted.anchors());
     let server = untrusted.issue(SERVER, KeyType::Ed25519, VALID_YEARS, trusted.anchors());
     assert!(matches!(
@@ -180,10 +148,7 @@ fn rejects_expired_key_server_certificate() {
     let server = ca.issue(SERVER, KeyType::Ed25519, EXPIRED_YEARS, ca.anchors());
     let error = expect_member_rejection(pair(member, server));
     assert!(
-        matches!(
-            error,
-            AuthenticationError::Certificate(CertificateError::Expired { .. })
-        ),
+        matches!(error, AuthenticationError::Certificate(CertificateError::Expired { .. })),
         "{error:?}"
     );
 }
@@ -192,12 +157,7 @@ fn rejects_expired_key_server_certificate() {
 fn member_certificate_cannot_impersonate_key_server() {
     let ca = TestCa::new("getvpn test authority");
     let member = ca.issue(MEMBER, KeyType::Ed25519, VALID_YEARS, ca.anchors());
-    let impostor = ca.issue(
-        "m-2.member.getvpn",
-        KeyType::Ed25519,
-        VALID_YEARS,
-        ca.anchors(),
-    );
+    let impostor = ca.issue("m-2.member.getvpn", KeyType::Ed25519, VALID_YEARS, ca.anchors());
     let mut pair = {
         let mut member_side = member_config();
         member_side.credentials = Credentials::Certificate(member);
@@ -216,10 +176,7 @@ fn member_certificate_cannot_impersonate_key_server() {
         .server_events
         .iter()
         .any(|event| matches!(event, gikev2::responder::Event::Closed { .. }));
-    assert!(
-        closed,
-        "the member must notify the impostor, which closes the IKE SA"
-    );
+    assert!(closed, "the member must notify the impostor, which closes the IKE SA");
 }
 
 #[test]
@@ -229,9 +186,7 @@ fn accepts_distinguished_name_identity() {
     let server = ca.issue(SERVER, KeyType::EcdsaP256, VALID_YEARS, ca.anchors());
     // DER encoding of CN=ks-0.keyserver.getvpn as produced by rcgen: SET, SEQUENCE, commonName,
     // UTF8String.
-    let mut name = vec![
-        0x30, 32, 0x31, 30, 0x30, 28, 0x06, 3, 0x55, 0x04, 0x03, 0x0c, 21,
-    ];
+    let mut name = vec![0x30, 32, 0x31, 30, 0x30, 28, 0x06, 3, 0x55, 0x04, 0x03, 0x0c, 21];
     name.extend_from_slice(SERVER.as_bytes());
     let mut member_side = member_config();
     member_side.credentials = Credentials::Certificate(member);
@@ -252,8 +207,5 @@ fn psk_member_cannot_register_with_certificate_only_key_server() {
     server_side.pre_shared_keys = None;
     server_side.certificate = Some(server);
     let mut pair = Pair::new(member_config(), server_side);
-    assert!(matches!(
-        pair.run_until_event(),
-        Event::Failed(InitiatorError::RejectedByPeer)
-    ));
+    assert!(matches!(pair.run_until_event(), Event::Failed(InitiatorError::RejectedByPeer)));
 }

@@ -38,10 +38,7 @@ fn register_with(choice: KeyExchangeChoice) -> Pair {
 fn a_member_registers_over_the_hybrid_key_exchange() {
     let pair = register_with(KeyExchangeChoice::X25519MlKem768);
 
-    assert!(
-        pair.wire.iter().any(|packet| packet.payload[18] == 43),
-        "IKE_INTERMEDIATE was used"
-    );
+    assert!(pair.wire.iter().any(|packet| packet.payload[18] == 43), "IKE_INTERMEDIATE was used");
 }
 
 #[test]
@@ -69,10 +66,9 @@ fn the_hybrid_key_exchange_is_preferred_by_default() {
 #[test]
 fn wrong_psk_and_unknown_member_get_same_response() {
     let mut lengths = Vec::new();
-    for (key, identity) in [
-        ("some other key of enough length..", "m-1.member.getvpn"),
-        ("x", "m-9.member.getvpn"),
-    ] {
+    for (key, identity) in
+        [("some other key of enough length..", "m-1.member.getvpn"), ("x", "m-9.member.getvpn")]
+    {
         let mut member = member_config();
         member.identity = gikev2::wire::Identification::from_fqdn(identity);
         member.credentials = gikev2::exchange::authentication::Credentials::PreSharedKey(
@@ -84,15 +80,8 @@ fn wrong_psk_and_unknown_member_get_same_response() {
             other => panic!("{other:?}"),
         }
         assert_eq!(pair.rejections().len(), 1);
-        assert!(
-            pair.open_registrations.is_empty(),
-            "no registration event must be emitted"
-        );
-        let response = pair
-            .wire
-            .iter()
-            .rfind(|packet| !packet.to_server)
-            .expect("a response");
+        assert!(pair.open_registrations.is_empty(), "no registration event must be emitted");
+        let response = pair.wire.iter().rfind(|packet| !packet.to_server).expect("a response");
         lengths.push(response.payload.len());
     }
     assert_eq!(lengths[0], lengths[1]);

@@ -22,17 +22,11 @@ fn rejection_reaches_member_and_keeps_ike_sa() {
             Event::Rejected(received) => assert_eq!(received, rejection),
             other => panic!("{other:?}"),
         }
-        assert!(
-            pair.rejections()
-                .contains(&&RejectReason::Registration(rejection))
-        );
+        assert!(pair.rejections().contains(&&RejectReason::Registration(rejection)));
         // The IKE SA is still established, so the member can try another registration on it.
         pair.decide = Box::new(|_| Decision::accept(grants::default_grant()));
         let parameters = crate::support::registration_parameters();
-        assert!(
-            pair.member
-                .register(pair.now, parameters, &mut pair.entropy)
-        );
+        assert!(pair.member.register(pair.now, parameters, &mut pair.entropy));
         pair.expect_registration();
     }
 }
@@ -75,9 +69,7 @@ fn unencodable_grant_results_in_registration_failed() {
     let handle = pair.open_registrations[0].0;
     let mut grant = grants::default_grant();
     grant.keys.auth_key = Some(vec![0; 70_000]);
-    let outcome = pair
-        .server
-        .accept(pair.now, handle, grant, &mut pair.entropy);
+    let outcome = pair.server.accept(pair.now, handle, grant, &mut pair.entropy);
     assert_eq!(outcome, Err(responder::RegistrationResponseError::Encoding));
     assert!(matches!(
         pair.run_until_event(),
@@ -97,18 +89,12 @@ fn member_rejects_grant_with_mismatched_keys() {
         }),
         ("a key without policy", || {
             let mut grant = grants::default_grant();
-            grant
-                .keys
-                .data
-                .push((Spi(0xdead_beef), grants::data_material()));
+            grant.keys.data.push((Spi(0xdead_beef), grants::data_material()));
             grant
         }),
         ("a data key given twice", || {
             let mut grant = grants::default_grant();
-            grant
-                .keys
-                .data
-                .push((grants::DATA_SPI, grants::data_material()));
+            grant.keys.data.push((grants::DATA_SPI, grants::data_material()));
             grant
         }),
         ("a data key without its salt", || {
@@ -225,10 +211,7 @@ fn member_reports_unusable_policy_with_no_proposal_chosen() {
         });
         if reregister {
             let parameters = crate::support::registration_parameters();
-            assert!(
-                pair.member
-                    .register(pair.now, parameters, &mut pair.entropy)
-            );
+            assert!(pair.member.register(pair.now, parameters, &mut pair.entropy));
         }
         match pair.run_until_event() {
             Event::RegistrationUnusable(rule) => {
@@ -251,10 +234,7 @@ fn member_reports_unusable_policy_with_no_proposal_chosen() {
             found.expect("a message").payload.clone()
         };
         let (request, response) = (last(true), last(false));
-        assert_eq!(
-            (request[18], response[18]),
-            (GSA_REGISTRATION, GSA_REGISTRATION)
-        );
+        assert_eq!((request[18], response[18]), (GSA_REGISTRATION, GSA_REGISTRATION));
         assert_eq!(response[28], 0, "the response must be empty");
         assert_eq!(pair.server.ike_sa_counts(), (1, 0), "the IKE SA is up");
     }
@@ -291,13 +271,8 @@ fn ignores_message_in_wrong_state() {
 
     let mut pair = Pair::with_seed(member_config(), server_config(), 2);
     pair.run_for(Duration::from_millis(8));
-    let response = pair
-        .wire
-        .iter()
-        .find(|s| !s.to_server)
-        .expect("IKE_SA_INIT response")
-        .payload
-        .clone();
+    let response =
+        pair.wire.iter().find(|s| !s.to_server).expect("IKE_SA_INIT response").payload.clone();
     let before = pair.wire.len();
     for message_id in 0..4u32 {
         for exchange in [34, 35, 36, 37, 39, 40, 41, 42, 43, 44, 240] {
@@ -318,13 +293,7 @@ fn ignores_message_in_wrong_state() {
 fn ignores_wrong_response_or_initiator_flag() {
     let mut pair = Pair::new(member_config(), server_config());
     pair.expect_registration();
-    let request = pair
-        .wire
-        .iter()
-        .rfind(|s| s.to_server)
-        .expect("GSA_AUTH")
-        .payload
-        .clone();
+    let request = pair.wire.iter().rfind(|s| s.to_server).expect("GSA_AUTH").payload.clone();
     for flags in [0x00, 0x20, 0x28] {
         let mut forged = request.clone();
         forged[19] = flags;

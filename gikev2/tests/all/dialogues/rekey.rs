@@ -47,10 +47,7 @@ fn the_sender_builds_the_reference_datagram() {
         hex::encode(sha256(&[&reference()])),
         "1cdd0e9c91ff2a169dd3e55e4e234e46adc95b85e83ff196fb15057f888b2097"
     );
-    assert_eq!(
-        example_rekey(5, &ed25519_private_key(), NO_FRAGMENTATION),
-        vec![reference()]
-    );
+    assert_eq!(example_rekey(5, &ed25519_private_key(), NO_FRAGMENTATION), vec![reference()]);
 }
 
 #[test]
@@ -64,16 +61,10 @@ fn the_receiver_accepts_the_reference_datagram() {
     assert!(message.data[0].1 == sequential_key(0xc0, 36));
     assert_eq!(message.deletes.data, [grants::DATA_SPI]);
     assert!(!message.deletes.all_data && !message.deletes.excluded);
-    let group_wide = message
-        .gsa
-        .as_ref()
-        .and_then(|gsa| gsa.group_wide.as_ref())
-        .expect("GW policy");
+    let group_wide =
+        message.gsa.as_ref().and_then(|gsa| gsa.group_wide.as_ref()).expect("GW policy");
     assert_eq!(
-        (
-            group_wide.activation_delay_seconds,
-            group_wide.deactivation_delay_seconds
-        ),
+        (group_wide.activation_delay_seconds, group_wide.deactivation_delay_seconds),
         (Some(10), Some(20))
     );
 }
@@ -82,22 +73,10 @@ fn the_receiver_accepts_the_reference_datagram() {
 fn rekeys_signed_with_rsa_pss_and_ed25519_are_accepted() {
     for signer in [private_key(KeyType::RsaPss), private_key(KeyType::Ed25519)] {
         let (pair, mut receiver) = registered_member(&signer, 0);
-        expect_accepted(
-            &mut receiver,
-            pair.now,
-            &example_rekey(0, &signer, NO_FRAGMENTATION),
-        );
-        expect_accepted(
-            &mut receiver,
-            pair.now,
-            &example_rekey(1, &signer, NO_FRAGMENTATION),
-        );
+        expect_accepted(&mut receiver, pair.now, &example_rekey(0, &signer, NO_FRAGMENTATION));
+        expect_accepted(&mut receiver, pair.now, &example_rekey(1, &signer, NO_FRAGMENTATION));
         // Gaps in Message IDs are allowed, because rekeys can be lost.
-        expect_accepted(
-            &mut receiver,
-            pair.now,
-            &example_rekey(9, &signer, NO_FRAGMENTATION),
-        );
+        expect_accepted(&mut receiver, pair.now, &example_rekey(9, &signer, NO_FRAGMENTATION));
     }
 }
 
@@ -109,10 +88,7 @@ fn expired_rekey_sa_rejects_messages_and_is_removed() {
     assert_eq!(expires_at, pair.now + Duration::from_secs(86_400));
     let error = expect_rejected(&mut receiver, expires_at, &reference());
     assert_eq!(error, RekeyError::UnknownSpi { announced: false });
-    assert_eq!(
-        receiver.poll_timeout().map(|(due, _)| due),
-        Some(expires_at)
-    );
+    assert_eq!(receiver.poll_timeout().map(|(due, _)| due), Some(expires_at));
     receiver.handle_timeout(expires_at);
     assert!(!receiver.matches_message_spi(&reference()));
     assert_eq!((receiver.expires_at(), receiver.active_spi()), (None, None));
@@ -125,24 +101,14 @@ fn rejects_old_and_replayed_message_ids() {
     let early = example_rekey(4, &signer, NO_FRAGMENTATION);
     assert_eq!(
         expect_rejected(&mut receiver, pair.now, &early[0]),
-        RekeyError::Replayed {
-            message_id: 4,
-            expected: 5
-        }
+        RekeyError::Replayed { message_id: 4, expected: 5 }
     );
     let first = example_rekey(7, &signer, NO_FRAGMENTATION);
     expect_accepted(&mut receiver, pair.now, &first);
-    expect_accepted(
-        &mut receiver,
-        pair.now,
-        &example_rekey(8, &signer, NO_FRAGMENTATION),
-    );
+    expect_accepted(&mut receiver, pair.now, &example_rekey(8, &signer, NO_FRAGMENTATION));
     assert_eq!(
         expect_rejected(&mut receiver, pair.now, &first[0]),
-        RekeyError::Replayed {
-            message_id: 7,
-            expected: 9
-        }
+        RekeyError::Replayed { message_id: 7, expected: 9 }
     );
 }
 
@@ -151,31 +117,24 @@ fn only_exact_duplicate_of_last_rekey_is_acknowledged_again() {
     let signer = ed25519_private_key();
     let (pair, mut receiver) = registered_member(&signer, 5);
     let first = expect_accepted(&mut receiver, pair.now, &[reference()]);
-    let acknowledgement = first
-        .acknowledgement
-        .clone()
-        .expect("the key server requested acknowledgements");
+    let acknowledgement =
+        first.acknowledgement.clone().expect("the key server requested acknowledgements");
     match receiver.handle_rekey(pair.now + Duration::from_secs(1), &reference()) {
-        Ok(RekeyOutcome::Duplicate {
-            acknowledgement: Some(again),
-        }) => assert_eq!(again, acknowledgement),
+        Ok(RekeyOutcome::Duplicate { acknowledgement: Some(again) }) => {
+            assert_eq!(again, acknowledgement)
+        }
         other => panic!("{other:?}"),
     }
     // An immediate second duplicate is not acknowledged, so the member cannot be used for
     // amplification.
     match receiver.handle_rekey(pair.now + Duration::from_secs(1), &reference()) {
-        Ok(RekeyOutcome::Duplicate {
-            acknowledgement: None,
-        }) => {}
+        Ok(RekeyOutcome::Duplicate { acknowledgement: None }) => {}
         other => panic!("{other:?}"),
     }
     // A message with the same Message ID but different content is a replay, not a duplicate.
     let gsa = new_data_sa(Spi(0xc0ff_ee09));
     let key = sequential_key(1, 36);
-    let keys = KeyUpdate {
-        data: vec![(Spi(0xc0ff_ee09), &key)],
-        ..KeyUpdate::default()
-    };
+    let keys = KeyUpdate { data: vec![(Spi(0xc0ff_ee09), &key)], ..KeyUpdate::default() };
     let other = build_rekey(5, Some(&gsa), keys, &[], &signer);
     assert!(matches!(
         expect_rejected(&mut receiver, pair.now, &other),
@@ -187,10 +146,7 @@ fn only_exact_duplicate_of_last_rekey_is_acknowledged_again() {
 fn acknowledgement_authenticates_member_and_message_id() {
     let (pair, mut receiver) = registered_member(&ed25519_private_key(), 5);
     let message = expect_accepted(&mut receiver, pair.now, &[reference()]);
-    let bytes = message
-        .acknowledgement
-        .as_ref()
-        .expect("an acknowledgement");
+    let bytes = message.acknowledgement.as_ref().expect("an acknowledgement");
     assert_eq!(bytes.len(), acknowledgement::ACKNOWLEDGEMENT_LENGTH);
     assert_eq!((bytes[18], bytes[19]), (240, 0x20));
     let parsed = acknowledgement::parse(bytes).expect("an acknowledgement");
@@ -230,10 +186,7 @@ fn rejects_flipped_bits_without_changing_state() {
     for offset in 0..genuine.len() {
         let mut forged = genuine.clone();
         forged[offset] ^= 1 << (offset % 8);
-        assert!(
-            receiver.handle_rekey(pair.now, &forged).is_err(),
-            "byte {offset}"
-        );
+        assert!(receiver.handle_rekey(pair.now, &forged).is_err(), "byte {offset}");
     }
     expect_accepted(&mut receiver, pair.now, &[genuine]);
 }
@@ -281,10 +234,7 @@ fn rejects_empty_zero_and_oversized_signatures() {
     for length in [0, 1, 63, 64, 65, 4096] {
         let forged = example_rekey(5, &FakeSigner(vec![0; length]), NO_FRAGMENTATION);
         let error = expect_rejected(&mut receiver, pair.now, &forged[0]);
-        assert!(
-            matches!(error, RekeyError::Signature(_)),
-            "{length}: {error:?}"
-        );
+        assert!(matches!(error, RekeyError::Signature(_)), "{length}: {error:?}");
     }
 }
 
@@ -294,15 +244,9 @@ fn reassembles_rekey_fragments_in_any_order() {
     let (pair, mut receiver) = registered_member(&signer, 5);
     let mut datagrams = fragmented_rekey(5);
     assert!(datagrams.len() > 2);
-    assert!(
-        datagrams
-            .iter()
-            .all(|datagram| datagram.len() <= 600 && datagram[16] == 53)
-    );
-    let ivs: std::collections::BTreeSet<_> = datagrams
-        .iter()
-        .map(|datagram| datagram[36..44].to_vec())
-        .collect();
+    assert!(datagrams.iter().all(|datagram| datagram.len() <= 600 && datagram[16] == 53));
+    let ivs: std::collections::BTreeSet<_> =
+        datagrams.iter().map(|datagram| datagram[36..44].to_vec()).collect();
     assert_eq!(ivs.len(), datagrams.len(), "every fragment has its own IV");
     datagrams.reverse();
     let fragments = datagrams.clone();
@@ -323,18 +267,9 @@ fn reassembles_rekey_fragments_in_any_order() {
     let datagrams = fragmented_rekey(6);
     let mut corrupted = datagrams[1].clone();
     corrupted[60] ^= 1;
-    assert!(matches!(
-        receiver.handle_rekey(pair.now, &datagrams[0]),
-        Ok(RekeyOutcome::Incomplete)
-    ));
-    assert_eq!(
-        expect_rejected(&mut receiver, pair.now, &corrupted),
-        RekeyError::Integrity
-    );
-    assert_eq!(
-        expect_rejected(&mut receiver, pair.now, &datagrams[0]),
-        RekeyError::Fragment
-    );
+    assert!(matches!(receiver.handle_rekey(pair.now, &datagrams[0]), Ok(RekeyOutcome::Incomplete)));
+    assert_eq!(expect_rejected(&mut receiver, pair.now, &corrupted), RekeyError::Integrity);
+    assert_eq!(expect_rejected(&mut receiver, pair.now, &datagrams[0]), RekeyError::Fragment);
     expect_accepted(&mut receiver, pair.now, &datagrams[1..]);
 }
 

@@ -27,11 +27,7 @@ fn policy_and_keys(sender_ids: &[u32]) -> Vec<Payload> {
     let mut bags = vec![KeyBag::Data(DataKeyBag {
         protocol: ProtocolId::ESP,
         spi: SPI,
-        sa_key: WrappedKey {
-            key_id: 0,
-            kwk_id: 0,
-            encrypted,
-        },
+        sa_key: WrappedKey { key_id: 0, kwk_id: 0, encrypted },
         unknown: Vec::new(),
     })];
     if !sender_ids.is_empty() {
@@ -109,21 +105,14 @@ fn rejected_rekey_consumes_message_id_and_is_never_acknowledged() {
     let (pair, mut receiver) = registered_member(&signer, 5);
     let mut doubled = policy_and_keys(&[]);
     doubled.push(Payload::GroupSecurityAssociation(new_data_sa(SPI)));
-    let cases = [
-        (5, policy_and_keys(&[6]), "content"),
-        (6, doubled, "unreadable"),
-    ];
+    let cases = [(5, policy_and_keys(&[6]), "content"), (6, doubled, "unreadable")];
     for (message_id, payloads, label) in cases {
         let message = seal_rekey(message_id, payloads, Some(&signer));
-        let error = receiver
-            .handle_rekey(pair.now, &message)
-            .expect_err("refused");
+        let error = receiver.handle_rekey(pair.now, &message).expect_err("refused");
         assert_eq!(error.label(), label);
         let later = pair.now + std::time::Duration::from_secs(1);
         match receiver.handle_rekey(later, &message) {
-            Ok(RekeyOutcome::Duplicate {
-                acknowledgement: None,
-            }) => {}
+            Ok(RekeyOutcome::Duplicate { acknowledgement: None }) => {}
             other => panic!("{label}: {other:?}"),
         }
     }
@@ -156,17 +145,11 @@ fn a_rekey_gets_no_response() {
     let later = pair.now + std::time::Duration::from_secs(1);
     assert!(matches!(
         receiver.handle_rekey(later, &rekey[0]),
-        Ok(RekeyOutcome::Duplicate {
-            acknowledgement: None
-        })
+        Ok(RekeyOutcome::Duplicate { acknowledgement: None })
     ));
     pair.drain_outputs();
     let before = pair.wire.len();
     pair.inject_to_member(&example_rekey(1, &signer, NO_FRAGMENTATION)[0]);
     pair.drain_outputs();
-    assert_eq!(
-        pair.wire.len(),
-        before,
-        "the initiator must not respond to GSA_REKEY either"
-    );
+    assert_eq!(pair.wire.len(), before, "the initiator must not respond to GSA_REKEY either");
 }

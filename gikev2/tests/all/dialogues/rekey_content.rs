@@ -29,10 +29,7 @@ fn expect_rejected(receiver: &mut Receiver, now: Instant, datagram: &[u8]) -> Re
 /// Builds a rekey on the first Rekey SA that installs the second Rekey SA with `material`.
 fn build_successor_rekey(message_id: u32, material: &Secret, signer: &dyn Signer) -> Vec<u8> {
     let gsa = GroupSecurityAssociation {
-        policies: vec![SaPolicy::Rekey(grants::rekey_policy(
-            SECOND_REKEY_SPI,
-            None,
-        ))],
+        policies: vec![SaPolicy::Rekey(grants::rekey_policy(SECOND_REKEY_SPI, None))],
         group_wide: Some(grants::group_wide(false)),
     };
     let keys = KeyUpdate {
@@ -60,17 +57,12 @@ fn new_rekey_sa_replaces_old_after_deactivation_delay() {
         &example_rekey(1, &signer, NO_FRAGMENTATION),
     );
     let late = pair.now + Duration::from_secs(21);
-    let error = expect_rejected(
-        &mut receiver,
-        late,
-        &example_rekey(2, &signer, NO_FRAGMENTATION)[0],
-    );
+    let error =
+        expect_rejected(&mut receiver, late, &example_rekey(2, &signer, NO_FRAGMENTATION)[0]);
     assert_eq!(error, RekeyError::UnknownSpi { announced: false });
     assert!(matches!(
         receiver.handle_rekey(late, &example_rekey(1, &signer, NO_FRAGMENTATION)[0]),
-        Ok(RekeyOutcome::Duplicate {
-            acknowledgement: Some(_)
-        })
+        Ok(RekeyOutcome::Duplicate { acknowledgement: Some(_) })
     ));
 
     // Message IDs restart at zero on the new Rekey SA.
@@ -80,10 +72,7 @@ fn new_rekey_sa_replaces_old_after_deactivation_delay() {
         spi: SECOND_REKEY_SPI,
         message_id: 0,
         gsa: Some(&gsa),
-        keys: KeyUpdate {
-            data: vec![(Spi(0xc0ff_ee03), &key)],
-            ..KeyUpdate::default()
-        },
+        keys: KeyUpdate { data: vec![(Spi(0xc0ff_ee03), &key)], ..KeyUpdate::default() },
         deletes: &[],
         notifies: &[],
     };
@@ -92,10 +81,7 @@ fn new_rekey_sa_replaces_old_after_deactivation_delay() {
             .expect("a message");
     expect_accepted(&mut receiver, late, &datagrams);
     receiver.handle_timeout(late + Duration::from_secs(120));
-    assert!(
-        !receiver.matches_message_spi(&change),
-        "the old Rekey SA must be removed"
-    );
+    assert!(!receiver.matches_message_spi(&change), "the old Rekey SA must be removed");
 }
 
 #[test]
@@ -110,35 +96,13 @@ fn rekey_can_change_signing_key_but_not_algorithm() {
         auth_key: Some(auth_key),
         ..KeyUpdate::default()
     };
-    let bad = build_rekey(
-        0,
-        Some(&gsa),
-        update_with(rsa.public_key_spki()),
-        &[],
-        &signer,
-    );
-    assert!(matches!(
-        expect_rejected(&mut receiver, pair.now, &bad),
-        RekeyError::Content(_)
-    ));
-    let good = build_rekey(
-        1,
-        Some(&gsa),
-        update_with(other.public_key_spki()),
-        &[],
-        &signer,
-    );
+    let bad = build_rekey(0, Some(&gsa), update_with(rsa.public_key_spki()), &[], &signer);
+    assert!(matches!(expect_rejected(&mut receiver, pair.now, &bad), RekeyError::Content(_)));
+    let good = build_rekey(1, Some(&gsa), update_with(other.public_key_spki()), &[], &signer);
     expect_accepted(&mut receiver, pair.now, &[good]);
     let old = example_rekey(2, &signer, NO_FRAGMENTATION);
-    assert!(matches!(
-        expect_rejected(&mut receiver, pair.now, &old[0]),
-        RekeyError::Signature(_)
-    ));
-    expect_accepted(
-        &mut receiver,
-        pair.now,
-        &example_rekey(2, &other, NO_FRAGMENTATION),
-    );
+    assert!(matches!(expect_rejected(&mut receiver, pair.now, &old[0]), RekeyError::Signature(_)));
+    expect_accepted(&mut receiver, pair.now, &example_rekey(2, &other, NO_FRAGMENTATION));
 }
 
 #[test]
@@ -152,10 +116,7 @@ fn rejects_rekey_with_transport_mode() {
             spi: grants::REKEY_SPI,
             message_id,
             gsa: Some(&gsa),
-            keys: KeyUpdate {
-                data: vec![(Spi(0xc0ff_ee02), &key)],
-                ..KeyUpdate::default()
-            },
+            keys: KeyUpdate { data: vec![(Spi(0xc0ff_ee02), &key)], ..KeyUpdate::default() },
             deletes: &[],
             notifies,
         };
@@ -176,9 +137,7 @@ fn handles_every_kind_of_delete() {
     let (pair, mut receiver) = registered_member(&signer, 0);
     let mut delete = |message_id, deletes: &[Delete]| {
         let datagram = build_rekey(message_id, None, KeyUpdate::default(), deletes, &signer);
-        expect_accepted(&mut receiver, pair.now, &[datagram])
-            .deletes
-            .clone()
+        expect_accepted(&mut receiver, pair.now, &[datagram]).deletes.clone()
     };
     let named = delete(0, &[delete_data(grants::DATA_SPI)]);
     assert_eq!(
@@ -186,37 +145,22 @@ fn handles_every_kind_of_delete() {
         (vec![grants::DATA_SPI], false, false)
     );
     let all = delete(1, &[Delete::for_all_data_sas()]);
-    assert_eq!(
-        (all.data, all.all_data, all.excluded),
-        (vec![], true, false)
-    );
+    assert_eq!((all.data, all.all_data, all.excluded), (vec![], true, false));
     let ike = delete(2, &[Delete::IkeSa]);
     assert_eq!(
         (ike.data, ike.all_data, ike.excluded),
         (vec![], false, false),
         "an IKE SA delete in a rekey must be ignored"
     );
-    let exclusion = delete(
-        3,
-        &[Delete::for_all_data_sas(), Delete::new_member_exclusion()],
-    );
-    assert_eq!(
-        (exclusion.data, exclusion.all_data, exclusion.excluded),
-        (vec![], true, true)
-    );
+    let exclusion = delete(3, &[Delete::for_all_data_sas(), Delete::new_member_exclusion()]);
+    assert_eq!((exclusion.data, exclusion.all_data, exclusion.excluded), (vec![], true, true));
 }
 
 #[test]
 fn the_whole_gsa_can_be_deleted_at_once() {
     let signer = ed25519_private_key();
     let (pair, mut receiver) = registered_member(&signer, 0);
-    let datagram = build_rekey(
-        0,
-        None,
-        KeyUpdate::default(),
-        &[Delete::Everything],
-        &signer,
-    );
+    let datagram = build_rekey(0, None, KeyUpdate::default(), &[Delete::Everything], &signer);
     let message = expect_accepted(&mut receiver, pair.now, &[datagram]);
     assert!(message.deletes.all_data && message.deletes.excluded);
     assert_eq!(receiver.active_spi(), None);
@@ -236,10 +180,7 @@ fn authenticated_rekey_with_invalid_content_is_not_applied() {
     let short = sequential_key(7, 32);
     let material = sequential_key(0x55, 68);
     let plain = || new_data_sa(spi);
-    let data = || KeyUpdate {
-        data: vec![(spi, &key)],
-        ..KeyUpdate::default()
-    };
+    let data = || KeyUpdate { data: vec![(spi, &key)], ..KeyUpdate::default() };
     let rekey_gsa = |algorithm: Option<&[u8]>, spi: RekeySpi| GroupSecurityAssociation {
         policies: vec![SaPolicy::Rekey(grants::rekey_policy(spi, algorithm))],
         group_wide: None,
@@ -254,66 +195,38 @@ fn authenticated_rekey_with_invalid_content_is_not_applied() {
     let mut no_lifetime = plain();
     let mut esn = plain();
     let mut doubled = plain();
-    doubled
-        .policies
-        .push(SaPolicy::Data(grants::data_policy(spi)));
+    doubled.policies.push(SaPolicy::Data(grants::data_policy(spi)));
     if let Some(SaPolicy::Data(policy)) = no_lifetime.policies.first_mut() {
         policy.lifetime_seconds = None;
     }
     if let Some(SaPolicy::Data(policy)) = esn.policies.first_mut() {
         policy.transforms[1] = Transform::new_sequence_numbers(gikev2::wire::SequenceNumbersId(1));
     }
-    let other_key = || gikev2::wire::WrappedKey {
-        key_id: 0,
-        kwk_id: 9,
-        encrypted: vec![0; 40],
-    };
+    let other_key = || gikev2::wire::WrappedKey { key_id: 0, kwk_id: 9, encrypted: vec![0; 40] };
     let cases: Vec<(&str, GroupSecurityAssociation, KeyUpdate<'_>)> = vec![
         ("GWP_SENDER_ID_BITS", with_bits, data()),
         ("no lifetime", no_lifetime, data()),
         ("64-bit sequence numbers", esn, data()),
         ("a policy twice", doubled, data()),
         ("a policy without key", plain(), KeyUpdate::default()),
-        (
-            "a key without policy",
-            rekey_gsa(None, SECOND_REKEY_SPI),
-            data(),
-        ),
+        ("a key without policy", rekey_gsa(None, SECOND_REKEY_SPI), data()),
         (
             "a key without salt",
             plain(),
-            KeyUpdate {
-                data: vec![(spi, &short)],
-                ..KeyUpdate::default()
-            },
+            KeyUpdate { data: vec![(spi, &short)], ..KeyUpdate::default() },
         ),
-        (
-            "GCAUTH",
-            rekey_gsa(Some(grants::ED25519), SECOND_REKEY_SPI),
-            rekey(SECOND_REKEY_SPI),
-        ),
+        ("GCAUTH", rekey_gsa(Some(grants::ED25519), SECOND_REKEY_SPI), rekey(SECOND_REKEY_SPI)),
         (
             "the SPI of the carrying Rekey SA",
             rekey_gsa(None, grants::REKEY_SPI),
             rekey(grants::REKEY_SPI),
         ),
-        (
-            "keys of another Rekey SA",
-            rekey_gsa(None, SECOND_REKEY_SPI),
-            rekey(RekeySpi([7; 16])),
-        ),
-        (
-            "half an SPI",
-            rekey_gsa(None, RekeySpi([0; 16])),
-            rekey(RekeySpi([0; 16])),
-        ),
+        ("keys of another Rekey SA", rekey_gsa(None, SECOND_REKEY_SPI), rekey(RekeySpi([7; 16]))),
+        ("half an SPI", rekey_gsa(None, RekeySpi([0; 16])), rekey(RekeySpi([0; 16]))),
         (
             "a WRAP_KEY without Key ID",
             plain(),
-            KeyUpdate {
-                wrap_keys: vec![other_key()],
-                ..data()
-            },
+            KeyUpdate { wrap_keys: vec![other_key()], ..data() },
         ),
     ];
     let mut message_id = 0;
@@ -327,10 +240,7 @@ fn authenticated_rekey_with_invalid_content_is_not_applied() {
         message_id += 1;
     }
     let empty = build_rekey(message_id, None, KeyUpdate::default(), &[], &signer);
-    assert!(matches!(
-        expect_rejected(&mut receiver, pair.now, &empty),
-        RekeyError::Content(_)
-    ));
+    assert!(matches!(expect_rejected(&mut receiver, pair.now, &empty), RekeyError::Content(_)));
     assert_eq!(receiver.active_spi(), Some(grants::REKEY_SPI));
     expect_accepted(
         &mut receiver,
@@ -352,10 +262,7 @@ fn rekey_may_repeat_policy_of_its_own_rekey_sa() {
         ],
         group_wide: None,
     };
-    let keys = KeyUpdate {
-        data: vec![(spi, &material)],
-        ..KeyUpdate::default()
-    };
+    let keys = KeyUpdate { data: vec![(spi, &material)], ..KeyUpdate::default() };
     let datagram = build_rekey(0, Some(&gsa), keys, &[], &signer);
     let message = expect_accepted(&mut receiver, pair.now, &[datagram]);
     assert_eq!((message.data.len(), message.new_rekey), (1, None));
@@ -369,20 +276,14 @@ fn recognizes_announced_spi_after_missed_rekey() {
     let mut policy = grants::rekey_policy(SECOND_REKEY_SPI, None);
     let third = RekeySpi(*b"rekeysa5rekeysa6");
     policy.next_spis = vec![third];
-    let gsa = GroupSecurityAssociation {
-        policies: vec![SaPolicy::Rekey(policy)],
-        group_wide: None,
-    };
+    let gsa =
+        GroupSecurityAssociation { policies: vec![SaPolicy::Rekey(policy)], group_wide: None };
     let material = sequential_key(0x55, 68);
     let keys = KeyUpdate {
         rekey: Some((SECOND_REKEY_SPI, NewRekeySaKey::Plain(&material))),
         ..KeyUpdate::default()
     };
-    expect_accepted(
-        &mut receiver,
-        pair.now,
-        &[build_rekey(0, Some(&gsa), keys, &[], &signer)],
-    );
+    expect_accepted(&mut receiver, pair.now, &[build_rekey(0, Some(&gsa), keys, &[], &signer)]);
     let mut lost = example_rekey(5, &ed25519_private_key(), NO_FRAGMENTATION)[0].clone();
     lost[..16].copy_from_slice(&third.0);
     assert_eq!(
@@ -404,10 +305,7 @@ fn receiver_is_ahead_only_of_registration_that_missed_a_rekey() {
     for message in messages {
         let (mut pair, mut receiver) = registered_member(&signer, 5);
         let parameters = crate::support::registration_parameters();
-        assert!(
-            pair.member
-                .register(pair.now, parameters, &mut pair.entropy)
-        );
+        assert!(pair.member.register(pair.now, parameters, &mut pair.entropy));
         let mut registration = pair.expect_registration();
         assert!(!receiver.is_newer_than(&registration), "nothing is newer");
         let before = receiver.rekey_position();
@@ -428,25 +326,17 @@ fn receiver_is_ahead_only_of_registration_that_missed_a_rekey() {
 fn stale_registration_does_not_roll_back_replay_state() {
     let signer = ed25519_private_key();
     let (pair, mut receiver) = registered_member(&signer, 5);
-    expect_accepted(
-        &mut receiver,
-        pair.now,
-        &example_rekey(9, &signer, NO_FRAGMENTATION),
-    );
+    expect_accepted(&mut receiver, pair.now, &example_rekey(9, &signer, NO_FRAGMENTATION));
     // Apply a registration that predates message 9.
     let algorithm = signer.algorithm().algorithm_identifier();
-    let mut again = crate::support::Pair::new(
-        crate::support::member_config(),
-        crate::support::server_config(),
-    );
+    let mut again =
+        crate::support::Pair::new(crate::support::member_config(), crate::support::server_config());
     let auth_key = signer.public_key_spki().to_vec();
     again.decide = Box::new(move |_| {
         crate::support::Decision::accept(grants::with_auth_key(algorithm, auth_key.clone()))
     });
     let mut registration = again.expect_registration();
-    receiver
-        .handle_registration(pair.now, &mut registration)
-        .expect("the same group");
+    receiver.handle_registration(pair.now, &mut registration).expect("the same group");
     let old = example_rekey(9, &signer, NO_FRAGMENTATION);
     assert!(matches!(
         receiver.handle_rekey(pair.now + Duration::from_secs(1), &old[0]),

@@ -17,15 +17,7 @@ fn forge_fragment(genuine: &[u8], number: u16, total: u16) -> Vec<u8> {
     let position = FragmentNumber { number, total };
     let content = [0; 100];
     let key = keys.encryption_key();
-    seal_fragment(
-        &header,
-        key,
-        [9; 8],
-        PayloadType::DELETE,
-        position,
-        &content,
-    )
-    .expect("fits")
+    seal_fragment(&header, key, [9; 8], PayloadType::DELETE, position, &content).expect("fits")
 }
 
 #[test]
@@ -39,10 +31,7 @@ fn earlier_forged_fragments_do_not_block_reassembly() {
     for total in (total + 1..total + 9).chain([total]) {
         let forged = forge_fragment(&genuine[0], 1, total);
         let received = receiver.handle_rekey(pair.now, &forged);
-        assert!(
-            matches!(received, Ok(RekeyOutcome::Incomplete)),
-            "{received:?}"
-        );
+        assert!(matches!(received, Ok(RekeyOutcome::Incomplete)), "{received:?}");
     }
     let message = expect_accepted(&mut receiver, pair.now, &genuine);
     assert_eq!(message.message_id, 5);
@@ -55,19 +44,11 @@ fn forged_last_fragment_does_not_require_retransmission() {
     let total = u16::try_from(genuine.len()).expect("few");
     let forged = forge_fragment(&genuine[0], total, total);
     let received = receiver.handle_rekey(pair.now, &forged);
-    assert!(
-        matches!(received, Ok(RekeyOutcome::Incomplete)),
-        "{received:?}"
-    );
+    assert!(matches!(received, Ok(RekeyOutcome::Incomplete)), "{received:?}");
     let (last, others) = genuine.split_last().expect("fragments");
-    let rejected = others
-        .iter()
-        .filter(|datagram| receiver.handle_rekey(pair.now, datagram).is_err());
-    assert_eq!(
-        rejected.count(),
-        1,
-        "only the reassembly with the forged fragment must fail"
-    );
+    let rejected =
+        others.iter().filter(|datagram| receiver.handle_rekey(pair.now, datagram).is_err());
+    assert_eq!(rejected.count(), 1, "only the reassembly with the forged fragment must fail");
     let message = expect_accepted(&mut receiver, pair.now, std::slice::from_ref(last));
     assert_eq!(message.message_id, 5);
     // Every fragment of a retransmission is recognized as a duplicate.

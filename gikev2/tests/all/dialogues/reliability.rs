@@ -31,10 +31,7 @@ fn registers_over_unreliable_link() {
             ..Link::default()
         };
         let registration = pair.expect_registration();
-        assert!(
-            registration.data[0].1 == grants::data_material(),
-            "seed {seed}"
-        );
+        assert!(registration.data[0].1 == grants::data_material(), "seed {seed}");
         assert_eq!(
             pair.open_registrations.len(),
             1,
@@ -55,10 +52,7 @@ fn fragments_messages_for_small_mtu() {
     let registration = pair.expect_registration();
     assert_eq!(registration.auth_key.as_ref().map(Vec::len), Some(1500));
     let fragments = pair.wire.iter().filter(|packet| packet.payload[16] == 53);
-    assert!(
-        fragments.clone().any(|packet| packet.to_server),
-        "the ML-KEM key must be fragmented"
-    );
+    assert!(fragments.clone().any(|packet| packet.to_server), "the ML-KEM key must be fragmented");
     assert!(
         fragments.clone().any(|packet| !packet.to_server),
         "the registration response must be fragmented"
@@ -120,14 +114,8 @@ fn retransmitted_request_gets_identical_response() {
     let mut pair = Pair::new(member_config(), server_config());
     pair.expect_registration();
     let wire = pair.wire.clone();
-    let last_request = wire
-        .iter()
-        .rfind(|packet| packet.to_server)
-        .expect("GSA_AUTH");
-    let response = wire
-        .iter()
-        .rfind(|packet| !packet.to_server)
-        .expect("the GSA_AUTH response");
+    let last_request = wire.iter().rfind(|packet| packet.to_server).expect("GSA_AUTH");
+    let response = wire.iter().rfind(|packet| !packet.to_server).expect("the GSA_AUTH response");
     for _ in 0..3 {
         let before = pair.wire.len();
         pair.inject_to_server(member_address(), &last_request.payload);
@@ -146,10 +134,7 @@ fn retransmitted_request_gets_identical_response() {
     assert_eq!(pair.open_registrations.len(), 1);
     // Older requests are outside the window.
     let before = pair.wire.len();
-    for packet in wire
-        .iter()
-        .filter(|packet| packet.to_server && *packet != last_request)
-    {
+    for packet in wire.iter().filter(|packet| packet.to_server && *packet != last_request) {
         if packet.payload[18] != 34 {
             pair.inject_to_server(member_address(), &packet.payload);
         }
@@ -167,11 +152,7 @@ fn only_first_retransmitted_fragment_triggers_response() {
     let mut pair = Pair::new(member, server_config());
     for _ in 0..200 {
         pair.run_for(Duration::from_millis(1));
-        if pair
-            .wire
-            .iter()
-            .any(|packet| packet.to_server && packet.payload[18] == 39)
-        {
+        if pair.wire.iter().any(|packet| packet.to_server && packet.payload[18] == 39) {
             pair.link.loss_percent = 100;
             break;
         }
@@ -206,29 +187,18 @@ fn ignores_retransmissions_while_decision_is_pending() {
     pair.decide = Box::new(|_| Decision::Wait);
     pair.run_for(Duration::from_secs(5));
     assert_eq!(pair.open_registrations.len(), 1);
-    let requests = pair
-        .wire
-        .iter()
-        .filter(|packet| packet.to_server && packet.payload[18] == 39)
-        .count();
+    let requests =
+        pair.wire.iter().filter(|packet| packet.to_server && packet.payload[18] == 39).count();
     assert!(requests > 2, "the member retransmitted its request");
-    let responses = pair
-        .wire
-        .iter()
-        .filter(|packet| !packet.to_server && packet.payload[18] == 39)
-        .count();
-    assert_eq!(
-        responses, 0,
-        "no response must be sent before the caller decides"
-    );
+    let responses =
+        pair.wire.iter().filter(|packet| !packet.to_server && packet.payload[18] == 39).count();
+    assert_eq!(responses, 0, "no response must be sent before the caller decides");
     let handle = pair.open_registrations[0].0;
     pair.server
         .accept(pair.now, handle, grants::default_grant(), &mut pair.entropy)
         .expect("still open");
     pair.expect_registration();
-    let again = pair
-        .server
-        .accept(pair.now, handle, grants::default_grant(), &mut pair.entropy);
+    let again = pair.server.accept(pair.now, handle, grants::default_grant(), &mut pair.entropy);
     assert_eq!(again, Err(responder::RegistrationResponseError::Stale));
 }
 
@@ -244,9 +214,7 @@ fn decision_timeout_results_in_registration_failed() {
     ));
     let handle = pair.open_registrations[0].0;
     assert!(
-        pair.server
-            .accept(pair.now, handle, grants::default_grant(), &mut pair.entropy)
-            .is_err()
+        pair.server.accept(pair.now, handle, grants::default_grant(), &mut pair.entropy).is_err()
     );
 }
 
@@ -257,10 +225,7 @@ fn key_server_deletes_idle_ike_sa() {
     assert!(matches!(pair.run_until_event(), Event::Deleted));
     assert!(pair.member.is_closed());
     assert_eq!(pair.server.ike_sa_counts(), (0, 0));
-    assert!(matches!(
-        pair.server_events.as_slice(),
-        [responder::Event::Closed { .. }]
-    ));
+    assert!(matches!(pair.server_events.as_slice(), [responder::Event::Closed { .. }]));
 }
 
 #[test]
@@ -270,17 +235,10 @@ fn retransmits_delete_then_drops_ike_sa_of_dead_member() {
     pair.link.loss_percent = 100;
     pair.run_for(Duration::from_secs(200));
     assert_eq!(pair.server.ike_sa_counts(), (0, 0));
-    let deletes: Vec<_> = pair
-        .wire
-        .iter()
-        .filter(|s| !s.to_server && s.payload[18] == 37)
-        .collect();
+    let deletes: Vec<_> =
+        pair.wire.iter().filter(|s| !s.to_server && s.payload[18] == 37).collect();
     assert_eq!(deletes.len(), 8);
-    assert!(
-        deletes
-            .iter()
-            .all(|delete| delete.payload == deletes[0].payload)
-    );
+    assert!(deletes.iter().all(|delete| delete.payload == deletes[0].payload));
 }
 
 #[test]
@@ -289,26 +247,17 @@ fn the_member_can_delete_probe_leave_and_register_again() {
     let first = pair.expect_registration();
     let (now, group) = (pair.now, first.group.clone());
     assert!(pair.member.send_liveness_check(now, &mut pair.entropy));
-    assert!(
-        !pair.member.send_liveness_check(now, &mut pair.entropy),
-        "one request at a time"
-    );
+    assert!(!pair.member.send_liveness_check(now, &mut pair.entropy), "one request at a time");
     pair.run_for(Duration::from_millis(100));
 
     let parameters = crate::support::registration_parameters();
-    assert!(
-        pair.member
-            .register(pair.now, parameters, &mut pair.entropy)
-    );
+    assert!(pair.member.register(pair.now, parameters, &mut pair.entropy));
     pair.expect_registration();
     let again = &pair.open_registrations[1].1;
     assert!(!again.is_initial);
     assert_eq!(again.identity, crate::support::member_identity());
 
-    assert!(
-        pair.member
-            .leave_group(pair.now, &group, true, &mut pair.entropy)
-    );
+    assert!(pair.member.leave_group(pair.now, &group, true, &mut pair.entropy));
     assert!(matches!(pair.run_until_event(), Event::Left));
     let left = pair.server_events.iter().any(|event| {
         matches!(event, responder::Event::Left { group, reason, .. }
@@ -327,18 +276,10 @@ fn the_member_can_delete_probe_leave_and_register_again() {
 fn old_response_does_not_match_new_request() {
     let mut pair = Pair::new(member_config(), server_config());
     pair.expect_registration();
-    let old = pair
-        .wire
-        .iter()
-        .rfind(|packet| !packet.to_server)
-        .expect("a response")
-        .payload
-        .clone();
+    let old =
+        pair.wire.iter().rfind(|packet| !packet.to_server).expect("a response").payload.clone();
     let parameters = crate::support::registration_parameters();
-    assert!(
-        pair.member
-            .register(pair.now, parameters, &mut pair.entropy)
-    );
+    assert!(pair.member.register(pair.now, parameters, &mut pair.entropy));
     pair.inject_to_member(&old);
     assert!(pair.member.poll_event().is_none());
     pair.expect_registration();
@@ -368,10 +309,7 @@ fn childless_authentication_needs_no_group() {
             .iter()
             .any(|event| matches!(event, responder::Event::Authenticated { .. }))
     );
-    assert_eq!(
-        pair.member.socket_addresses(),
-        (member_address(), server_address())
-    );
+    assert_eq!(pair.member.socket_addresses(), (member_address(), server_address()));
     assert!(pair.open_registrations.is_empty());
 }
 
@@ -381,10 +319,7 @@ fn same_seed_produces_same_packets() {
         let mut pair = Pair::with_seed(member_config(), server_config(), 99);
         pair.link.loss_percent = 20;
         pair.expect_registration();
-        pair.wire
-            .into_iter()
-            .map(|packet| packet.payload)
-            .collect::<Vec<_>>()
+        pair.wire.into_iter().map(|packet| packet.payload).collect::<Vec<_>>()
     };
     assert!(run() == run());
 }

@@ -28,32 +28,23 @@ fn sa_init_packets(pair: &Pair) -> Vec<&CapturedPacket> {
 /// Returns the key server's first response to `source`.
 fn response_to(pair: &Pair, source: SocketAddr) -> &CapturedPacket {
     let mut wire = pair.wire.iter();
-    wire.find(|packet| packet.remote == source)
-        .expect("a response")
+    wire.find(|packet| packet.remote == source).expect("a response")
 }
 
 fn find_unencrypted_notify(packet: &CapturedPacket, notify_type: NotifyType) -> Option<Notify> {
     let message = Message::parse(&packet.payload).ok()?;
-    message
-        .unencrypted
-        .into_iter()
-        .find_map(|payload| match payload {
-            Payload::Notify(notify) if notify.notify_type == notify_type => Some(notify),
-            _ => None,
-        })
+    message.unencrypted.into_iter().find_map(|payload| match payload {
+        Payload::Notify(notify) if notify.notify_type == notify_type => Some(notify),
+        _ => None,
+    })
 }
 
 /// Returns the first IKE_SA_INIT request of a member whose entropy is seeded with `seed`.
 fn sa_init_request(seed: u64) -> Vec<u8> {
     let mut entropy = SeededEntropy::new(seed);
     let now = std::time::Instant::now();
-    let mut member = Initiator::new(
-        member_config(),
-        member_address(),
-        server_address(),
-        now,
-        &mut entropy,
-    );
+    let mut member =
+        Initiator::new(member_config(), member_address(), server_address(), now, &mut entropy);
     member.poll_transmit().expect("a request").payload
 }
 
@@ -65,10 +56,7 @@ fn switches_to_port_4500_after_sa_init_behind_nat() {
     pair.expect_registration();
     let request = &pair.open_registrations[0].1;
     assert!(request.behind_nat);
-    assert_eq!(
-        request.remote,
-        SocketAddr::from(([198, 51, 100, 77], 40_500))
-    );
+    assert_eq!(request.remote, SocketAddr::from(([198, 51, 100, 77], 40_500)));
     for packet in pair.wire.iter().filter(|packet| packet.to_server).skip(1) {
         assert_eq!((packet.local.port(), packet.remote.port()), (4500, 4500));
         assert_eq!(packet.payload[..4], [0; 4], "the non-ESP marker");
@@ -84,11 +72,7 @@ fn response_to_source_port_4500_mirrors_request_marker() {
         pair.inject_to_server(source, &[marker, &request].concat());
         let response = pair.server.poll_transmit().expect("a response");
         assert_eq!(response.remote, source);
-        assert!(
-            response
-                .payload
-                .starts_with(&[marker, &request[..8]].concat())
-        );
+        assert!(response.payload.starts_with(&[marker, &request[..8]].concat()));
     }
 }
 
@@ -97,9 +81,7 @@ fn keeps_port_without_nat() {
     let mut pair = Pair::new(member_config(), server_config());
     pair.expect_registration();
     assert!(
-        pair.wire
-            .iter()
-            .all(|packet| packet.local.port() == 848 && packet.remote.port() == 848)
+        pair.wire.iter().all(|packet| packet.local.port() == 848 && packet.remote.port() == 848)
     );
 }
 
@@ -107,35 +89,27 @@ fn keeps_port_without_nat() {
 fn nat_traversal_mode_overrides_detection() {
     let translated: fn(SocketAddr) -> SocketAddr =
         |inside| SocketAddr::from(([198, 51, 100, 77], 40_000 + inside.port() % 1000));
-    for (mode, nat, port) in [
-        (NatTraversal::Required, None, 4500),
-        (NatTraversal::Disabled, Some(translated), 848),
-    ] {
+    for (mode, nat, port) in
+        [(NatTraversal::Required, None, 4500), (NatTraversal::Disabled, Some(translated), 848)]
+    {
         let mut config = member_config();
         config.nat_traversal = mode;
         let mut pair = Pair::new(config, server_config());
         pair.link.nat = nat;
         pair.expect_registration();
         let requests = pair.wire.iter().filter(|packet| packet.to_server);
-        let later: Vec<(u16, u16)> = requests
-            .skip(1)
-            .map(|packet| (packet.local.port(), packet.remote.port()))
-            .collect();
+        let later: Vec<(u16, u16)> =
+            requests.skip(1).map(|packet| (packet.local.port(), packet.remote.port())).collect();
         assert!(!later.is_empty());
-        assert!(
-            later.iter().all(|ports| *ports == (port, port)),
-            "{mode:?}: {later:?}"
-        );
+        assert!(later.iter().all(|ports| *ports == (port, port)), "{mode:?}: {later:?}");
     }
 }
 
 #[test]
 fn key_server_on_port_4500_gets_marker_from_first_message() {
-    for (mode, local_port) in [
-        (NatTraversal::Auto, 4500),
-        (NatTraversal::Required, 4500),
-        (NatTraversal::Disabled, 848),
-    ] {
+    for (mode, local_port) in
+        [(NatTraversal::Auto, 4500), (NatTraversal::Required, 4500), (NatTraversal::Disabled, 848)]
+    {
         let mut pair = Pair::new(member_config(), server_config());
         pair.link.nat =
             Some(|inside| SocketAddr::from(([198, 51, 100, 77], 40_000 + inside.port() % 1000)));
@@ -146,11 +120,7 @@ fn key_server_on_port_4500_gets_marker_from_first_message() {
         pair.member = Initiator::new(config, address, server, now, &mut pair.entropy);
         pair.expect_registration();
         for packet in pair.wire.iter().filter(|packet| packet.to_server) {
-            assert_eq!(
-                (packet.local.port(), packet.remote.port()),
-                (local_port, 4500),
-                "{mode:?}"
-            );
+            assert_eq!((packet.local.port(), packet.remote.port()), (local_port, 4500), "{mode:?}");
             assert_eq!(packet.payload[..4], [0; 4], "the non-ESP marker");
         }
     }

@@ -16,23 +16,16 @@ use proptest::prelude::*;
 use super::strategies::{payload, traffic_selector};
 
 fn header() -> impl Strategy<Value = Header> {
-    (
-        any::<[u8; 8]>(),
-        any::<[u8; 8]>(),
-        any::<u8>(),
-        any::<u8>(),
-        any::<u32>(),
+    (any::<[u8; 8]>(), any::<[u8; 8]>(), any::<u8>(), any::<u8>(), any::<u32>()).prop_map(
+        |(initiator, responder, exchange, flags, message_id)| Header {
+            initiator_spi: IkeSpi(initiator),
+            responder_spi: IkeSpi(responder),
+            next_payload: PayloadType::NONE,
+            exchange: ExchangeType(exchange),
+            flags: Flags(flags),
+            message_id,
+        },
     )
-        .prop_map(
-            |(initiator, responder, exchange, flags, message_id)| Header {
-                initiator_spi: IkeSpi(initiator),
-                responder_spi: IkeSpi(responder),
-                next_payload: PayloadType::NONE,
-                exchange: ExchangeType(exchange),
-                flags: Flags(flags),
-                message_id,
-            },
-        )
 }
 
 fn key() -> AeadKey {

@@ -7,36 +7,25 @@ use gikev2::wire::sa::{MAX_PROPOSALS, MAX_TRANSFORMS};
 use gikev2::wire::*;
 
 fn too_long(payload: Payload) -> bool {
-    matches!(
-        PayloadChain::write(&[payload]),
-        Err(WriteError::TooLong { .. })
-    )
+    matches!(PayloadChain::write(&[payload]), Err(WriteError::TooLong { .. }))
 }
 
 fn wrapped_key(key_id: u32) -> WrappedKey {
-    WrappedKey {
-        key_id,
-        kwk_id: 1,
-        encrypted: vec![0; 40],
-    }
+    WrappedKey { key_id, kwk_id: 1, encrypted: vec![0; 40] }
 }
 
 #[test]
 fn length_overflow_is_an_error() {
     let bytes = vec![0; 70_000];
     assert!(too_long(Payload::VendorId(VendorId(bytes.clone()))));
-    assert!(too_long(Payload::Certificate(Certificate::from_x509_der(
-        &bytes
+    assert!(too_long(Payload::Certificate(Certificate::from_x509_der(&bytes))));
+    assert!(too_long(Payload::GroupIdentification(Identification::from_key_id(
+        &bytes[..=MAX_IDENTIFICATION_LEN]
     ))));
-    assert!(too_long(Payload::GroupIdentification(
-        Identification::from_key_id(&bytes[..=MAX_IDENTIFICATION_LEN])
-    )));
-    assert!(too_long(Payload::Authentication(
-        Authentication::Signature {
-            algorithm_identifier: vec![0; 256],
-            signature: Vec::new(),
-        }
-    )));
+    assert!(too_long(Payload::Authentication(Authentication::Signature {
+        algorithm_identifier: vec![0; 256],
+        signature: Vec::new(),
+    })));
     assert!(too_long(Payload::Notify(Notify {
         spi: vec![0; 256],
         ..Notify::without_data(NotifyType::COOKIE)
@@ -46,19 +35,15 @@ fn length_overflow_is_an_error() {
         spis: vec![Spi(256); 70_000],
     })));
     let proposal = Proposal::new(1, ProtocolId::ESP, vec![Transform::new_prf(PrfId(5)); 256]);
-    assert!(too_long(Payload::SecurityAssociation(
-        SecurityAssociation {
-            proposals: vec![proposal],
-        }
-    )));
+    assert!(too_long(Payload::SecurityAssociation(SecurityAssociation {
+        proposals: vec![proposal],
+    })));
     // At 52 bytes each, 1300 keys overflow the length field of a key bag.
     let bag = MemberKeyBag {
         wrap_keys: (1..=1300).map(wrapped_key).collect(),
         ..MemberKeyBag::default()
     };
-    assert!(too_long(Payload::KeyDownload(KeyDownload {
-        bags: vec![KeyBag::Member(bag)],
-    })));
+    assert!(too_long(Payload::KeyDownload(KeyDownload { bags: vec![KeyBag::Member(bag)] })));
     let list = AccessList {
         entries: vec![
             AccessEntry {
@@ -72,29 +57,18 @@ fn length_overflow_is_an_error() {
             1000
         ],
     };
-    assert!(too_long(Payload::GroupSecurityAssociation(
-        GroupSecurityAssociation {
-            group_wide: Some(GroupWidePolicy {
-                access_list: Some(list),
-                ..GroupWidePolicy::default()
-            }),
-            ..GroupSecurityAssociation::default()
-        }
-    )));
+    assert!(too_long(Payload::GroupSecurityAssociation(GroupSecurityAssociation {
+        group_wide: Some(GroupWidePolicy { access_list: Some(list), ..GroupWidePolicy::default() }),
+        ..GroupSecurityAssociation::default()
+    })));
 }
 
 #[test]
 fn writer_rejects_unrepresentable_values() {
-    let invalid = |payload| {
-        matches!(
-            PayloadChain::write(&[payload]),
-            Err(WriteError::Invalid { .. })
-        )
-    };
+    let invalid =
+        |payload| matches!(PayloadChain::write(&[payload]), Err(WriteError::Invalid { .. }));
     assert!(invalid(Payload::Nonce(Nonce(vec![0; 15]))));
-    assert!(invalid(Payload::SecurityAssociation(SecurityAssociation {
-        proposals: Vec::new(),
-    })));
+    assert!(invalid(Payload::SecurityAssociation(SecurityAssociation { proposals: Vec::new() })));
     assert!(invalid(Payload::Delete(Delete::Rekey(Vec::new()))));
     assert!(invalid(Payload::KeyDownload(KeyDownload {
         bags: vec![KeyBag::Rekey(RekeyKeyBag {
@@ -117,10 +91,7 @@ fn writer_rejects_unrepresentable_values() {
     };
     assert!(invalid(gsa(&policy)), "no transforms");
     policy.transforms = vec![Transform::new_prf(PrfId(5))];
-    policy.unknown = vec![Attribute::Short {
-        attribute_type: 0x8001,
-        value: 0,
-    }];
+    policy.unknown = vec![Attribute::Short { attribute_type: 0x8001, value: 0 }];
     assert!(invalid(gsa(&policy)), "an attribute type with the form bit");
     let mixed = AccessList {
         entries: vec![AccessEntry {
@@ -132,15 +103,13 @@ fn writer_rejects_unrepresentable_values() {
             destination_ports: PortRange::ANY,
         }],
     };
-    assert!(invalid(Payload::GroupSecurityAssociation(
-        GroupSecurityAssociation {
-            group_wide: Some(GroupWidePolicy {
-                access_list: Some(mixed),
-                ..GroupWidePolicy::default()
-            }),
-            ..GroupSecurityAssociation::default()
-        }
-    )));
+    assert!(invalid(Payload::GroupSecurityAssociation(GroupSecurityAssociation {
+        group_wide: Some(GroupWidePolicy {
+            access_list: Some(mixed),
+            ..GroupWidePolicy::default()
+        }),
+        ..GroupSecurityAssociation::default()
+    })));
 }
 
 #[test]
@@ -177,9 +146,7 @@ fn parses_key_bag_near_maximum_size() {
         wrap_keys: (1..=1250).map(wrapped_key).collect(),
         ..MemberKeyBag::default()
     };
-    let payload = Payload::KeyDownload(KeyDownload {
-        bags: vec![KeyBag::Member(bag)],
-    });
+    let payload = Payload::KeyDownload(KeyDownload { bags: vec![KeyBag::Member(bag)] });
     let chain = PayloadChain::write(std::slice::from_ref(&payload)).expect("fits");
     assert_eq!(chain.parse(), Ok(vec![payload]));
 }

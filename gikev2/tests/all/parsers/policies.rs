@@ -23,34 +23,18 @@ fn policy_transforms_must_be_terminated_and_in_bounds() {
     let unterminated = ["03000008 05000002", "00010004 00000e10"];
     for (expected_field, parts) in [
         ("transform last substructure", vec![SELECTORS, CIPHER]),
-        (
-            "transform type",
-            vec![SELECTORS, CIPHER, unterminated[0], unterminated[1]],
-        ),
+        ("transform type", vec![SELECTORS, CIPHER, unterminated[0], unterminated[1]]),
         ("transform last substructure", vec![SELECTORS]),
         ("transform ID", vec![SELECTORS, "00000007 05000002"]),
         ("transform", vec![SELECTORS, "00000020 05000002"]),
-        (
-            "attribute value",
-            vec![SELECTORS, "0000000c 01000014 000e0100"],
-        ),
+        ("attribute value", vec![SELECTORS, "0000000c 01000014 000e0100"]),
         ("traffic selector type", vec![]),
         ("traffic selector", vec!["07000028", SELECTORS]),
         ("traffic selector type", vec!["09000010", SELECTORS]),
-        (
-            "traffic selector addresses",
-            vec!["07000010 0000ffff 00000002 00000001"],
-        ),
-        (
-            "traffic selector ports",
-            vec!["07000010 00020001 00000001 00000002"],
-        ),
+        ("traffic selector addresses", vec!["07000010 0000ffff 00000002 00000001"]),
+        ("traffic selector ports", vec!["07000010 00020001 00000001 00000002"]),
     ] {
-        assert_eq!(
-            error_field(parse_esp_policy(&parts)),
-            expected_field,
-            "{parts:?}"
-        );
+        assert_eq!(error_field(parse_esp_policy(&parts)), expected_field, "{parts:?}");
     }
 }
 
@@ -67,32 +51,19 @@ fn validates_attribute_format_and_length() {
         ("attribute value", "00010004 00000e"),
         ("attribute length", "000100"),
     ] {
-        let found = error_field(parse_esp_policy(&[
-            SELECTORS,
-            CIPHER,
-            SN_TRANSFORM,
-            attribute,
-        ]));
+        let found = error_field(parse_esp_policy(&[SELECTORS, CIPHER, SN_TRANSFORM, attribute]));
         assert_eq!(found, expected_field, "{attribute}");
     }
     let unknown = parse_esp_policy(&[SELECTORS, CIPHER, SN_TRANSFORM, "00040001 07 80051234"]);
     let Ok([Payload::GroupSecurityAssociation(gsa)]) = unknown.as_deref() else {
         panic!("unknown attributes are skipped: {unknown:?}")
     };
-    assert_eq!(
-        gsa.data_sa_policies()
-            .map(|policy| policy.unknown.len())
-            .collect::<Vec<_>>(),
-        [2]
-    );
+    assert_eq!(gsa.data_sa_policies().map(|policy| policy.unknown.len()).collect::<Vec<_>>(), [2]);
 }
 
 #[test]
 fn validates_protocol_and_spi_size_of_policies_and_bags() {
-    let (gsa, kd) = (
-        PayloadType::GROUP_SECURITY_ASSOCIATION,
-        PayloadType::KEY_DOWNLOAD,
-    );
+    let (gsa, kd) = (PayloadType::GROUP_SECURITY_ASSOCIATION, PayloadType::KEY_DOWNLOAD);
     for (expected_field, payload_type, content) in [
         ("protocol of a policy or key bag", gsa, "04040008 c0ffee01"),
         ("protocol of a policy or key bag", kd, "01040008 c0ffee01"),
@@ -109,11 +80,7 @@ fn validates_protocol_and_spi_size_of_policies_and_bags() {
         ("SA_KEY", kd, "03040008 c0ffee01"),
         ("Key ID", kd, "0304000c c0ffee01 00010000"),
     ] {
-        assert_eq!(
-            error_field(parse(payload_type, content)),
-            expected_field,
-            "{content}"
-        );
+        assert_eq!(error_field(parse(payload_type, content)), expected_field, "{content}");
     }
 }
 
@@ -121,11 +88,8 @@ fn validates_protocol_and_spi_size_of_policies_and_bags() {
 /// Member Key Bag otherwise.
 fn parse_bag(group: bool, attribute: &str) -> Result<Vec<Payload>, ParseError> {
     let length = decode_hex(attribute).len() + if group { 8 } else { 4 };
-    let start = if group {
-        format!("0304{length:04x} c0ffee01")
-    } else {
-        format!("0000{length:04x}")
-    };
+    let start =
+        if group { format!("0304{length:04x} c0ffee01") } else { format!("0000{length:04x}") };
     parse(PayloadType::KEY_DOWNLOAD, &format!("{start} {attribute}"))
 }
 
@@ -137,40 +101,24 @@ fn validates_wrapped_key_lengths_and_key_ids() {
         format!("0001{length:04x} {key_id} 00000000 {}", "00".repeat(bytes))
     };
     assert!(parse_bag(true, &sa_key("00000000", 48)).is_ok());
-    assert_eq!(
-        error_field(parse_bag(true, &sa_key("00000001", 48))),
-        "Key ID of an SA_KEY"
-    );
+    assert_eq!(error_field(parse_bag(true, &sa_key("00000001", 48))), "Key ID of an SA_KEY");
     for bytes in [0, 8, 15, 20, 272] {
-        assert_eq!(
-            error_field(parse_bag(true, &sa_key("00000000", bytes))),
-            "encrypted key"
-        );
+        assert_eq!(error_field(parse_bag(true, &sa_key("00000000", bytes))), "encrypted key");
     }
     let two = [sa_key("00000000", 48), sa_key("00000000", 48)].concat();
     assert_eq!(error_field(parse_bag(true, &two)), "SA_KEY of a data SA");
     assert_eq!(
-        error_field(parse_bag(
-            false,
-            &format!("00010018 00000000 00000001 {key}")
-        )),
+        error_field(parse_bag(false, &format!("00010018 00000000 00000001 {key}"))),
         "Key ID of a WRAP_KEY"
     );
     assert!(parse_bag(false, &format!("00010018 00000007 00000001 {key}")).is_ok());
-    assert_eq!(
-        error_field(parse_bag(false, "00020001 30 00020001 30")),
-        "AUTH_KEY"
-    );
+    assert_eq!(error_field(parse_bag(false, "00020001 30 00020001 30")), "AUTH_KEY");
     assert_eq!(
         error_field(parse_bag(false, &format!("00020801 {}", "30".repeat(2049)))),
         "AUTH_KEY"
     );
     for wrong in ["00030000", "00030005 0000000005", "80030005"] {
-        assert_eq!(
-            error_field(parse_bag(false, wrong)),
-            "GM_SENDER_ID",
-            "{wrong}"
-        );
+        assert_eq!(error_field(parse_bag(false, wrong)), "GM_SENDER_ID", "{wrong}");
     }
 }
 

@@ -27,37 +27,24 @@ fn address_range_v6() -> impl Strategy<Value = AddressRange> {
 }
 
 fn ports() -> impl Strategy<Value = PortRange> {
-    let ordered = any::<[u16; 2]>().prop_map(|[one, other]| PortRange {
-        start: one.min(other),
-        end: one.max(other),
-    });
+    let ordered = any::<[u16; 2]>()
+        .prop_map(|[one, other]| PortRange { start: one.min(other), end: one.max(other) });
     prop_oneof![9 => ordered, 1 => Just(PortRange::OPAQUE)]
 }
 
 pub(crate) fn traffic_selector() -> impl Strategy<Value = TrafficSelector> {
-    (any::<u8>(), ports(), address_range()).prop_map(|(protocol, ports, addresses)| {
-        TrafficSelector {
-            protocol,
-            ports,
-            addresses,
-        }
-    })
+    (any::<u8>(), ports(), address_range())
+        .prop_map(|(protocol, ports, addresses)| TrafficSelector { protocol, ports, addresses })
 }
 
 /// Generates attributes with unregistered types.
 fn unknown_attribute() -> impl Strategy<Value = Attribute> {
     let attribute_type = 20_000_u16..0x8000;
     prop_oneof![
-        (attribute_type.clone(), any::<u16>()).prop_map(|(attribute_type, value)| {
-            Attribute::Short {
-                attribute_type,
-                value,
-            }
-        }),
-        (attribute_type, bytes(0..40)).prop_map(|(attribute_type, value)| Attribute::Long {
-            attribute_type,
-            value,
-        }),
+        (attribute_type.clone(), any::<u16>())
+            .prop_map(|(attribute_type, value)| { Attribute::Short { attribute_type, value } }),
+        (attribute_type, bytes(0..40))
+            .prop_map(|(attribute_type, value)| Attribute::Long { attribute_type, value }),
     ]
 }
 
@@ -70,28 +57,21 @@ fn transform() -> impl Strategy<Value = Transform> {
         },
     );
     prop_oneof![
-        Just(Transform::new_encryption(
-            EncryptionId::AES_GCM_16,
-            Some(256)
-        )),
+        Just(Transform::new_encryption(EncryptionId::AES_GCM_16, Some(256))),
         bytes(0..80).prop_map(|der| Transform::new_rekey_signature_authentication(&der)),
         transform,
     ]
 }
 
 fn security_association() -> impl Strategy<Value = SecurityAssociation> {
-    let proposal = (
-        any::<u8>(),
-        any::<u8>(),
-        bytes(0..20),
-        vec(transform(), 0..6),
-    )
-        .prop_map(|(number, protocol, spi, transforms)| Proposal {
+    let proposal = (any::<u8>(), any::<u8>(), bytes(0..20), vec(transform(), 0..6)).prop_map(
+        |(number, protocol, spi, transforms)| Proposal {
             number,
             protocol: ProtocolId(protocol),
             spi,
             transforms,
-        });
+        },
+    );
     vec(proposal, 1..4).prop_map(|proposals| SecurityAssociation { proposals })
 }
 
@@ -138,15 +118,10 @@ fn authentication() -> impl Strategy<Value = Authentication> {
     prop_oneof![
         bytes(0..70).prop_map(Authentication::SharedKey),
         (bytes(0..256), bytes(0..400)).prop_map(|(algorithm_identifier, signature)| {
-            Authentication::Signature {
-                algorithm_identifier,
-                signature,
-            }
+            Authentication::Signature { algorithm_identifier, signature }
         }),
-        bytes(0..70).prop_map(|data| Authentication::Other {
-            method: AuthenticationMethod::NULL,
-            data,
-        }),
+        bytes(0..70)
+            .prop_map(|data| Authentication::Other { method: AuthenticationMethod::NULL, data }),
     ]
 }
 
@@ -254,39 +229,34 @@ fn group_wide() -> impl Strategy<Value = GroupWidePolicy> {
         option::of(vec(any::<u8>(), 0..50)),
         vec(unknown_attribute(), 0..3),
     )
-        .prop_map(
-            |(seconds, numbers, access_list, direction, next_auth_key, unknown)| {
-                let [pseudotime_ms, policy_revision] = numbers;
-                GroupWidePolicy {
-                    activation_delay_seconds: seconds[0],
-                    deactivation_delay_seconds: seconds[1],
-                    sender_id_bits: seconds[2],
-                    pseudotime_ms,
-                    access_list,
-                    direction,
-                    policy_revision,
-                    next_auth_key,
-                    rekey_span_seconds: seconds[3],
-                    unknown,
-                }
-            },
-        )
+        .prop_map(|(seconds, numbers, access_list, direction, next_auth_key, unknown)| {
+            let [pseudotime_ms, policy_revision] = numbers;
+            GroupWidePolicy {
+                activation_delay_seconds: seconds[0],
+                deactivation_delay_seconds: seconds[1],
+                sender_id_bits: seconds[2],
+                pseudotime_ms,
+                access_list,
+                direction,
+                policy_revision,
+                next_auth_key,
+                rekey_span_seconds: seconds[3],
+                unknown,
+            }
+        })
 }
 
 fn group_security_association() -> impl Strategy<Value = GroupSecurityAssociation> {
-    (
-        option::of(rekey_policy()),
-        vec(data_policy(), 0..4),
-        option::of(group_wide()),
-    )
-        .prop_map(|(rekey, data, group_wide)| GroupSecurityAssociation {
+    (option::of(rekey_policy()), vec(data_policy(), 0..4), option::of(group_wide())).prop_map(
+        |(rekey, data, group_wide)| GroupSecurityAssociation {
             policies: rekey
                 .map(SaPolicy::Rekey)
                 .into_iter()
                 .chain(data.into_iter().map(SaPolicy::Data))
                 .collect(),
             group_wide,
-        })
+        },
+    )
 }
 
 fn wrapped_key(key_id: impl Strategy<Value = u32>) -> impl Strategy<Value = WrappedKey> {
@@ -299,24 +269,12 @@ fn wrapped_key(key_id: impl Strategy<Value = u32>) -> impl Strategy<Value = Wrap
 }
 
 fn key_download() -> impl Strategy<Value = KeyDownload> {
-    let rekey = (
-        any::<[u8; 16]>(),
-        vec(wrapped_key(Just(0)), 1..4),
-        vec(unknown_attribute(), 0..2),
-    )
-        .prop_map(|(spi, sa_keys, unknown)| {
-            KeyBag::Rekey(RekeyKeyBag {
-                spi: RekeySpi(spi),
-                sa_keys,
-                unknown,
-            })
-        });
-    let data = (
-        any::<bool>(),
-        any::<u32>(),
-        wrapped_key(Just(0)),
-        vec(unknown_attribute(), 0..2),
-    )
+    let rekey =
+        (any::<[u8; 16]>(), vec(wrapped_key(Just(0)), 1..4), vec(unknown_attribute(), 0..2))
+            .prop_map(|(spi, sa_keys, unknown)| {
+                KeyBag::Rekey(RekeyKeyBag { spi: RekeySpi(spi), sa_keys, unknown })
+            });
+    let data = (any::<bool>(), any::<u32>(), wrapped_key(Just(0)), vec(unknown_attribute(), 0..2))
         .prop_map(|(esp, spi, sa_key, unknown)| {
             KeyBag::Data(DataKeyBag {
                 protocol: if esp { ProtocolId::ESP } else { ProtocolId::AH },
@@ -332,17 +290,10 @@ fn key_download() -> impl Strategy<Value = KeyDownload> {
         vec(unknown_attribute(), 0..2),
     )
         .prop_map(|(wrap_keys, auth_key, sender_ids, unknown)| {
-            KeyBag::Member(MemberKeyBag {
-                wrap_keys,
-                auth_key,
-                sender_ids,
-                unknown,
-            })
+            KeyBag::Member(MemberKeyBag { wrap_keys, auth_key, sender_ids, unknown })
         });
     (option::of(rekey), vec(data, 0..4), option::of(member)).prop_map(|(rekey, data, member)| {
-        KeyDownload {
-            bags: rekey.into_iter().chain(data).chain(member).collect(),
-        }
+        KeyDownload { bags: rekey.into_iter().chain(data).chain(member).collect() }
     })
 }
 
@@ -352,10 +303,7 @@ pub(crate) fn payload() -> impl Strategy<Value = Payload> {
     prop_oneof![
         security_association().prop_map(Payload::SecurityAssociation),
         (any::<u16>(), bytes(1..200)).prop_map(|(method, data)| Payload::KeyExchange(
-            KeyExchange {
-                method: KeyExchangeMethod(method),
-                data,
-            }
+            KeyExchange { method: KeyExchangeMethod(method), data }
         )),
         identification().prop_map(Payload::IdentificationInitiator),
         identification().prop_map(Payload::IdentificationResponder),

@@ -33,10 +33,8 @@ pub(crate) fn rekey_sa_keys(material: &Secret) -> RekeySaKeys {
 /// Registers a member that expects rekeys signed by `signer`, starting at Message ID `first`.
 pub(crate) fn registered_member(signer: &dyn Signer, first: u32) -> (Pair, Receiver) {
     let mut pair = Pair::new(member_config(), server_config());
-    let (algorithm, auth_key) = (
-        signer.algorithm().algorithm_identifier(),
-        signer.public_key_spki().to_vec(),
-    );
+    let (algorithm, auth_key) =
+        (signer.algorithm().algorithm_identifier(), signer.public_key_spki().to_vec());
     pair.decide = Box::new(move |_| {
         let mut grant = grants::with_auth_key(algorithm, auth_key.clone());
         if let Some(SaPolicy::Rekey(policy)) = grant.gsa.policies.first_mut() {
@@ -60,10 +58,7 @@ pub(crate) fn new_data_sa(spi: Spi) -> GroupSecurityAssociation {
 }
 
 pub(crate) fn delete_data(spi: Spi) -> Delete {
-    Delete::Data {
-        protocol: ProtocolId::ESP,
-        spis: vec![spi],
-    }
+    Delete::Data { protocol: ProtocolId::ESP, spis: vec![spi] }
 }
 
 /// Builds the rekey of the reference test vector, which replaces the registered ESP SA with a new
@@ -82,20 +77,12 @@ pub(crate) fn example_rekey(
         spi: grants::REKEY_SPI,
         message_id,
         gsa: Some(&gsa),
-        keys: KeyUpdate {
-            data: vec![(Spi(0xc0ff_ee02), &key)],
-            ..KeyUpdate::default()
-        },
+        keys: KeyUpdate { data: vec![(Spi(0xc0ff_ee02), &key)], ..KeyUpdate::default() },
         deletes: &[delete_data(grants::DATA_SPI)],
         notifies: &[],
     };
-    sender::build(
-        &message,
-        &rekey_sa_keys(&grants::rekey_material()),
-        signer,
-        Some(fragment_size),
-    )
-    .expect("a message")
+    sender::build(&message, &rekey_sa_keys(&grants::rekey_material()), signer, Some(fragment_size))
+        .expect("a message")
 }
 
 /// Builds an unfragmented rekey with the given content on the first Rekey SA.
@@ -106,21 +93,11 @@ pub(crate) fn build_rekey(
     deletes: &[Delete],
     signer: &dyn Signer,
 ) -> Vec<u8> {
-    let message = RekeyMessage {
-        spi: grants::REKEY_SPI,
-        message_id,
-        gsa,
-        keys,
-        deletes,
-        notifies: &[],
-    };
-    let mut datagrams = sender::build(
-        &message,
-        &rekey_sa_keys(&grants::rekey_material()),
-        signer,
-        None,
-    )
-    .unwrap_or_else(|error| panic!("{error}"));
+    let message =
+        RekeyMessage { spi: grants::REKEY_SPI, message_id, gsa, keys, deletes, notifies: &[] };
+    let mut datagrams =
+        sender::build(&message, &rekey_sa_keys(&grants::rekey_material()), signer, None)
+            .unwrap_or_else(|error| panic!("{error}"));
     assert_eq!(datagrams.len(), 1);
     datagrams.remove(0)
 }

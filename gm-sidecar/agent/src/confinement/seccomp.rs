@@ -47,12 +47,7 @@ const ALLOWED_ON_ARCHITECTURE: &[c_long] = { use libc::*; &[
 #[cfg(not(target_arch = "x86_64"))]
 const ALLOWED_ON_ARCHITECTURE: &[c_long] = &[38];
 
-const SOCKET_FAMILIES: [c_int; 4] = [
-    libc::AF_INET,
-    libc::AF_INET6,
-    libc::AF_PACKET,
-    libc::AF_UNIX,
-];
+const SOCKET_FAMILIES: [c_int; 4] = [libc::AF_INET, libc::AF_INET6, libc::AF_PACKET, libc::AF_UNIX];
 const NETLINK_PROTOCOLS: [c_int; 4] = [
     libc::NETLINK_KOBJECT_UEVENT,
     libc::NETLINK_NETFILTER,

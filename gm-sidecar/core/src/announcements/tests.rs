@@ -155,10 +155,7 @@ fn an_open_udp_flow_needs_one_lookup_a_second_and_waits_in_vain_only_once() {
     assert_eq!(lookups.get(), 3);
 
     assert!(queue.hold(&udp(10, b""), start, |_| Duration::ZERO));
-    assert_eq!(
-        release(&mut queue, start + MAX_WAIT, Duration::ZERO).len(),
-        1
-    );
+    assert_eq!(release(&mut queue, start + MAX_WAIT, Duration::ZERO).len(), 1);
     assert!(!queue.hold(&udp(10, b""), start + LIFETIME, |_| Duration::ZERO));
 }
 

@@ -12,9 +12,7 @@ impl IvFormat {
     /// Creates an IV format. Returns `None` unless `sender_id_bits` is between 1 and 32.
     pub const fn new(sender_id_bits: u8) -> Option<Self> {
         if sender_id_bits >= 1 && sender_id_bits <= 32 {
-            Some(Self {
-                sender_id_bits: sender_id_bits as u32,
-            })
+            Some(Self { sender_id_bits: sender_id_bits as u32 })
         } else {
             None
         }
@@ -44,10 +42,7 @@ impl IvFormat {
     #[inline]
     pub const fn decode_iv(self, iv: [u8; 8]) -> (SenderId, u64) {
         let iv = u64::from_be_bytes(iv);
-        (
-            SenderId((iv >> self.counter_bits()) as u32),
-            iv & self.max_counter(),
-        )
+        (SenderId((iv >> self.counter_bits()) as u32), iv & self.max_counter())
     }
 }
 
@@ -58,14 +53,8 @@ mod tests {
     #[test]
     fn twelve_bit_iv_matches_reference_example() {
         let format = IvFormat::new(12).expect("12 bits");
-        assert_eq!(
-            format.encode_iv(SenderId(5), 1),
-            [0x00, 0x50, 0, 0, 0, 0, 0, 1]
-        );
-        assert_eq!(
-            format.decode_iv([0x00, 0x50, 0, 0, 0, 0, 0, 1]),
-            (SenderId(5), 1)
-        );
+        assert_eq!(format.encode_iv(SenderId(5), 1), [0x00, 0x50, 0, 0, 0, 0, 0, 1]);
+        assert_eq!(format.decode_iv([0x00, 0x50, 0, 0, 0, 0, 0, 1]), (SenderId(5), 1));
     }
 
     #[test]

@@ -73,19 +73,11 @@ impl KeyMaterial {
     pub fn new(algorithm: Algorithm, material: &[u8]) -> Result<Self, KeyMaterialError> {
         let expected = algorithm.keying_material_length();
         if material.len() != expected {
-            return Err(KeyMaterialError {
-                algorithm,
-                expected,
-                found: material.len(),
-            });
+            return Err(KeyMaterialError { algorithm, expected, found: material.len() });
         }
         let mut bytes = Zeroizing::new([0; 36]);
         bytes[..expected].copy_from_slice(material);
-        Ok(Self {
-            algorithm,
-            bytes,
-            numbering: SequenceNumbering::default(),
-        })
+        Ok(Self { algorithm, bytes, numbering: SequenceNumbering::default() })
     }
 
     /// Sets the sequence numbering scheme.
@@ -116,9 +108,7 @@ impl KeyMaterial {
 
 impl fmt::Debug for KeyMaterial {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.debug_struct("KeyMaterial")
-            .field("algorithm", &self.algorithm)
-            .finish_non_exhaustive()
+        f.debug_struct("KeyMaterial").field("algorithm", &self.algorithm).finish_non_exhaustive()
     }
 }
 
@@ -128,11 +118,7 @@ mod tests {
 
     #[test]
     fn splits_key_and_salt_and_rejects_wrong_length() {
-        for algorithm in [
-            Algorithm::Aes128Gcm,
-            Algorithm::Aes256Gcm,
-            Algorithm::ChaCha20Poly1305,
-        ] {
+        for algorithm in [Algorithm::Aes128Gcm, Algorithm::Aes256Gcm, Algorithm::ChaCha20Poly1305] {
             let length = algorithm.keying_material_length();
             let material: Vec<u8> = (0..length as u8).collect();
             let key = KeyMaterial::new(algorithm, &material).expect("right length");
@@ -145,9 +131,6 @@ mod tests {
     #[test]
     fn debug_output_shows_no_key() {
         let key = KeyMaterial::new(Algorithm::Aes128Gcm, &[0xab; 20]).expect("right length");
-        assert_eq!(
-            format!("{key:?}"),
-            "KeyMaterial { algorithm: Aes128Gcm, .. }"
-        );
+        assert_eq!(format!("{key:?}"), "KeyMaterial { algorithm: Aes128Gcm, .. }");
     }
 }

@@ -65,35 +65,19 @@ pub fn open(
     delay_header: bool,
     packet: &mut [u8],
 ) -> Result<DecryptedPacket, DropReason> {
-    let text_and_icv = packet
-        .get_mut(ESP_HEADER_LEN..)
-        .ok_or(DropReason::EspMalformed)?;
+    let text_and_icv = packet.get_mut(ESP_HEADER_LEN..).ok_or(DropReason::EspMalformed)?;
     let mut nonce = [0; 12];
     nonce[..4].copy_from_slice(&salt);
     nonce[4..].copy_from_slice(&header.iv);
-    aead.open(&nonce, &header.aad, text_and_icv)
-        .map_err(|_| DropReason::AuthenticationFailed)?;
+    aead.open(&nonce, &header.aad, text_and_icv).map_err(|_| DropReason::AuthenticationFailed)?;
 
-    let text_length = text_and_icv
-        .len()
-        .checked_sub(ICV_LEN)
-        .ok_or(DropReason::EspMalformed)?;
-    let text = text_and_icv
-        .get(..text_length)
-        .ok_or(DropReason::EspMalformed)?;
+    let text_length = text_and_icv.len().checked_sub(ICV_LEN).ok_or(DropReason::EspMalformed)?;
+    let text = text_and_icv.get(..text_length).ok_or(DropReason::EspMalformed)?;
     let (padded, &[padding, next]) = text.split_last_chunk().ok_or(DropReason::BadPadding)?;
-    let inner_length = padded
-        .len()
-        .checked_sub(usize::from(padding))
-        .ok_or(DropReason::BadPadding)?;
-    let (inner, pad_bytes) = padded
-        .split_at_checked(inner_length)
-        .ok_or(DropReason::BadPadding)?;
-    if pad_bytes
-        .iter()
-        .zip(1u16..)
-        .any(|(byte, expected)| u16::from(*byte) != expected)
-    {
+    let inner_length =
+        padded.len().checked_sub(usize::from(padding)).ok_or(DropReason::BadPadding)?;
+    let (inner, pad_bytes) = padded.split_at_checked(inner_length).ok_or(DropReason::BadPadding)?;
+    if pad_bytes.iter().zip(1u16..).any(|(byte, expected)| u16::from(*byte) != expected) {
         return Err(DropReason::BadPadding);
     }
     if next == protocol::NO_NEXT_HEADER {
@@ -112,10 +96,8 @@ pub fn open(
     if next != protocol::TIMESTAMP_HEADER {
         return Err(DropReason::DelayHeader);
     }
-    let (inner_protocol, milliseconds) = inner
-        .first_chunk()
-        .and_then(timestamp_header::parse)
-        .ok_or(DropReason::DelayHeader)?;
+    let (inner_protocol, milliseconds) =
+        inner.first_chunk().and_then(timestamp_header::parse).ok_or(DropReason::DelayHeader)?;
     if inner_protocol != next_header(family) {
         return Err(DropReason::UnexpectedNextHeader);
     }

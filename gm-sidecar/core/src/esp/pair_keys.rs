@@ -36,10 +36,7 @@ impl PrivateKey {
     /// Returns `None` if the peer's point is not on the curve.
     pub fn agree(&self, peer: &PublicKey) -> Option<SharedSecret> {
         let peer = UnparsedPublicKey::new(&ECDH_P256, &peer.0);
-        agreement::agree(&self.key, peer, (), |it| {
-            Ok(SharedSecret(it.to_vec().into()))
-        })
-        .ok()
+        agreement::agree(&self.key, peer, (), |it| Ok(SharedSecret(it.to_vec().into()))).ok()
     }
 }
 
@@ -52,11 +49,7 @@ pub struct GroupSecret {
 
 impl GroupSecret {
     pub fn new(tek: &KeyMaterial, group_id: u32, spi: Spi) -> Self {
-        Self {
-            tek: [tek.key(), &tek.salt()].concat().into(),
-            group_id,
-            spi,
-        }
+        Self { tek: [tek.key(), &tek.salt()].concat().into(), group_id, spi }
     }
 
     pub fn pair_key(
@@ -79,13 +72,8 @@ impl GroupSecret {
                 KEY_AND_SALT_LEN
             }
         }
-        let info = [
-            label,
-            &self.group_id.to_be_bytes(),
-            &self.spi.0.to_be_bytes(),
-            sender,
-            receiver,
-        ];
+        let info =
+            [label, &self.group_id.to_be_bytes(), &self.spi.0.to_be_bytes(), sender, receiver];
         let mut output = Zeroizing::new([0; KEY_AND_SALT_LEN]);
         let extracted = hkdf::Salt::new(hkdf::HKDF_SHA384, &self.tek).extract(secret);
         extracted

@@ -27,9 +27,7 @@ pub struct Sealer {
 impl Sealer {
     /// Returns the ESP packet layout.
     pub const fn esp_layout(&self) -> EspLayout {
-        EspLayout {
-            delay_header: self.pseudotime.is_some(),
-        }
+        EspLayout { delay_header: self.pseudotime.is_some() }
     }
 
     /// Encrypts an IP packet in place and adds the ESP header and trailer. The plaintext starts at
@@ -59,10 +57,8 @@ impl Sealer {
         let (text, icv) = rest.split_at_mut(rest.len() - ICV_LEN);
         let mut next = next_header(self.family);
         if let Some(milliseconds) = self.pseudotime {
-            text[..timestamp_header::HEADER_LEN].copy_from_slice(&timestamp_header::encode(
-                next_header(self.family),
-                milliseconds,
-            ));
+            text[..timestamp_header::HEADER_LEN]
+                .copy_from_slice(&timestamp_header::encode(next_header(self.family), milliseconds));
             next = protocol::TIMESTAMP_HEADER;
         }
         let padding = layout.padding_length(inner_len);

@@ -31,10 +31,7 @@ struct Waiting {
 
 impl KeyRing {
     pub fn new(table: PeerTable) -> Self {
-        Self {
-            table,
-            ..Self::default()
-        }
+        Self { table, ..Self::default() }
     }
 
     pub fn table(&self) -> &PeerTable {
@@ -46,12 +43,8 @@ impl KeyRing {
     }
 
     pub fn update(&mut self, replicas: &BTreeMap<u32, GroupReplica>, changes: &ReplicaChanges) {
-        let networks = changes
-            .peers
-            .iter()
-            .copied()
-            .map(IpNet::from)
-            .chain(changes.keys.iter().copied());
+        let networks =
+            changes.peers.iter().copied().map(IpNet::from).chain(changes.keys.iter().copied());
         let mut entries = Vec::from_iter(
             networks.flat_map(|network| replicas.keys().map(move |id| (network, *id))),
         );
@@ -59,11 +52,7 @@ impl KeyRing {
             entries.extend(self.desired.keys());
             for (id, replica) in replicas {
                 entries.extend(
-                    replica
-                        .group_state()
-                        .iter()
-                        .flat_map(|it| it.keys.keys())
-                        .map(|it| (*it, *id)),
+                    replica.group_state().iter().flat_map(|it| it.keys.keys()).map(|it| (*it, *id)),
                 );
             }
         }
@@ -72,19 +61,10 @@ impl KeyRing {
             let listed = |it: &GroupReplica| it.group_state()?.keys.get(&network).copied();
             // A pod can run for a moment after it has left the roster.
             let is_remembered = |old: &PeerKey| {
-                replica
-                    .and_then(|it| it.peer(single_address(&network)?))
-                    .is_some()
-                    && replicas
-                        .values()
-                        .filter_map(listed)
-                        .all(|it| it.owner == old.owner)
+                replica.and_then(|it| it.peer(single_address(&network)?)).is_some()
+                    && replicas.values().filter_map(listed).all(|it| it.owner == old.owner)
             };
-            self.set(
-                entry,
-                old,
-                replica.and_then(listed).or(old.filter(is_remembered)),
-            );
+            self.set(entry, old, replica.and_then(listed).or(old.filter(is_remembered)));
         }
     }
 
@@ -110,17 +90,14 @@ impl KeyRing {
         };
         let waiting = self.waiting.entry(entry).or_default();
         waiting.revision = self.revision;
-        waiting.has_new_owner |= old
-            .zip(new)
-            .is_some_and(|(old, new)| old.owner != new.owner);
+        waiting.has_new_owner |= old.zip(new).is_some_and(|(old, new)| old.owner != new.owner);
     }
 
     /// Removes the permissions of the addresses that no longer belong to the selected pod.
     pub fn restrict(&self, policies: NetworkPolicies) -> NetworkPolicies {
         policies.without_reused_addresses(|address, selected| {
-            let mut in_all_groups = self
-                .desired
-                .range((address.into(), 0)..=(address.into(), u32::MAX));
+            let mut in_all_groups =
+                self.desired.range((address.into(), 0)..=(address.into(), u32::MAX));
             in_all_groups.all(|(_, it)| selected.contains(&it.owner))
         })
     }
@@ -128,9 +105,7 @@ impl KeyRing {
     /// Returns the addresses whose connections must be forgotten before [`Self::install`].
     pub fn reused_addresses(&self) -> BTreeSet<IpAddr> {
         let reused = self.waiting.iter().filter(|(_, it)| it.has_new_owner);
-        reused
-            .filter_map(|((network, _), _)| single_address(network))
-            .collect()
+        reused.filter_map(|((network, _), _)| single_address(network)).collect()
     }
 
     /// Installs the keys up to `revision`, whose policies the kernel has.
@@ -138,8 +113,7 @@ impl KeyRing {
         for (entry @ (network, id), _) in
             self.waiting.extract_if(.., |_, it| it.revision <= revision)
         {
-            self.table
-                .set(id, network, self.desired.get(&entry).map(|it| it.key));
+            self.table.set(id, network, self.desired.get(&entry).map(|it| it.key));
         }
     }
 }
@@ -157,10 +131,8 @@ mod tests {
     #[test]
     fn a_denied_pod_never_has_a_key_and_the_permission_of_its_predecessor() {
         let address = IpAddr::from([10, 0, 0, 1]);
-        let (mut ring, mut replicas) = (
-            KeyRing::default(),
-            BTreeMap::from([(1, GroupReplica::default())]),
-        );
+        let (mut ring, mut replicas) =
+            (KeyRing::default(), BTreeMap::from([(1, GroupReplica::default())]));
         // These rules are never updated. They select the even owners.
         let owners = [(address, (0..50).map(|it| Owner(2 * it)).collect())].into();
         let stale = NetworkPolicies {
@@ -173,19 +145,15 @@ mod tests {
         };
         let installed = |ring: &KeyRing| ring.table.find(1, address).map(|it| it.key.0[0]);
         for owner in 0..100_u8 {
-            let key = PeerKey {
-                owner: Owner(owner.into()),
-                key: PublicKey([owner; 33]),
-            };
+            let key = PeerKey { owner: Owner(owner.into()), key: PublicKey([owner; 33]) };
             let listed = FeedState {
                 members: [address].into(),
                 keys: [(address.into(), key)].into(),
                 ..FeedState::default()
             };
             let before = ring.revision();
-            for state in [FeedState::default(), listed]
-                .into_iter()
-                .skip(usize::from(owner % 3 == 0))
+            for state in
+                [FeedState::default(), listed].into_iter().skip(usize::from(owner % 3 == 0))
             {
                 let changes = replicas
                     .get_mut(&1)
@@ -196,8 +164,7 @@ mod tests {
             assert_eq!(installed(&ring), None, "the kernel still has the old rules");
             assert_eq!(ring.reused_addresses().contains(&address), owner > 0);
             assert_eq!(
-                ring.restrict(stale.clone())
-                    .allows(FlowDirection::Inbound, address, 6, 80),
+                ring.restrict(stale.clone()).allows(FlowDirection::Inbound, address, 6, 80),
                 owner % 2 == 0
             );
             ring.install(ring.revision());

@@ -109,11 +109,7 @@ pub struct MemberFeed {
 
 impl MemberFeed {
     pub fn new(pod: PodInfo) -> Self {
-        Self {
-            translations: DnatTable::new(pod.name.clone()),
-            pod,
-            ..Self::default()
-        }
+        Self { translations: DnatTable::new(pod.name.clone()), pod, ..Self::default() }
     }
 
     /// Returns `None` before [`Self::start`]. Pass the result to the kernel after every call that
@@ -171,16 +167,9 @@ impl MemberFeed {
         self.desired.step = MigrationStep::InboundOnly;
         self.configured_services = services;
         // Members may have left while no process followed the feed.
-        if let Some(Inherited {
-            mut protected,
-            resets,
-        }) = inherited
-        {
+        if let Some(Inherited { mut protected, resets }) = inherited {
             protected.retain(|address| {
-                !self
-                    .replicas
-                    .values()
-                    .any(|group| group.contains_member(*address))
+                !self.replicas.values().any(|group| group.contains_member(*address))
             });
             for replica in self.replicas.values_mut() {
                 replica.inherit(&protected, now);
@@ -210,9 +199,7 @@ impl MemberFeed {
         self.roster_groups.extend(&groups);
         self.plan = plan.clone();
         self.can_send_control_datagrams &= !is_new;
-        let protected = plan
-            .protected_selectors()
-            .map(|selector| selector.destination);
+        let protected = plan.protected_selectors().map(|selector| selector.destination);
         let changes = ReplicaChanges {
             everything: is_new,
             frontends: self.translations.set_protected_ranges(protected.collect()),
@@ -233,10 +220,7 @@ impl MemberFeed {
         self.remove_unused_groups();
         // The policy has released the flows with these members.
         for (address, peer) in self.peers.clone().iter() {
-            let mut kept = self
-                .roster_groups
-                .iter()
-                .filter_map(|id| self.replicas.get(id));
+            let mut kept = self.roster_groups.iter().filter_map(|id| self.replicas.get(id));
             if matches!(peer, Peer::Member(_))
                 && kept.all(|replica| replica.peer(*address).is_none())
             {
@@ -250,10 +234,7 @@ impl MemberFeed {
     pub fn next_timeout(&self) -> Option<Instant> {
         let timeouts = self.replicas.iter().flat_map(|(id, replica)| {
             let sends = self.can_send_control_datagrams && self.roster_groups.contains(id);
-            [
-                replica.next_member_expiry(),
-                replica.next_hello_deadline().filter(|_| sends),
-            ]
+            [replica.next_member_expiry(), replica.next_hello_deadline().filter(|_| sends)]
         });
         timeouts.flatten().min()
     }
@@ -294,8 +275,7 @@ impl MemberFeed {
 
     /// Installs all known keys at once. In a handover, packets arrive before the start.
     pub fn preload_keys(&mut self) {
-        self.keys
-            .update(&self.replicas, &ReplicaChanges::new_full_resync());
+        self.keys.update(&self.replicas, &ReplicaChanges::new_full_resync());
         self.keys.install(self.keys.revision());
     }
 
@@ -305,9 +285,7 @@ impl MemberFeed {
 
     /// Returns whether the state of every group is known. It may be stale.
     pub fn is_synchronized(&self) -> bool {
-        self.replicas
-            .values()
-            .all(|replica| replica.group_state().is_some())
+        self.replicas.values().all(|replica| replica.group_state().is_some())
     }
 
     pub fn stale_since(&self) -> Option<Instant> {
@@ -317,15 +295,9 @@ impl MemberFeed {
     /// Returns a group that keeps the pod from starting.
     pub fn first_awaited_group(&self) -> Option<u32> {
         let unknown = (self.replicas.keys()).find(|id| self.group_state(**id).is_none());
-        let is_awaited = |id: &&u32| {
-            !self
-                .replicas
-                .get(id)
-                .is_some_and(GroupReplica::can_pod_start)
-        };
-        unknown
-            .or_else(|| self.roster_groups.iter().find(is_awaited))
-            .copied()
+        let is_awaited =
+            |id: &&u32| !self.replicas.get(id).is_some_and(GroupReplica::can_pod_start);
+        unknown.or_else(|| self.roster_groups.iter().find(is_awaited)).copied()
     }
 
     /// Returns whether all members of the group have acknowledged this pod's addresses.
@@ -374,8 +346,7 @@ impl MemberFeed {
     }
 
     pub fn tcp_endpoints(&self, service: SocketAddr) -> Option<&[SocketAddr]> {
-        self.translations
-            .tcp_endpoints(service, &self.desired.nodes)
+        self.translations.tcp_endpoints(service, &self.desired.nodes)
     }
 
     fn is_subscribed(&self, group_id: u32) -> bool {
@@ -407,11 +378,8 @@ impl MemberFeed {
         if !self.is_started {
             return;
         }
-        let active = Vec::from_iter(
-            self.roster_groups
-                .iter()
-                .filter_map(|id| self.replicas.get(id)),
-        );
+        let active =
+            Vec::from_iter(self.roster_groups.iter().filter_map(|id| self.replicas.get(id)));
         let step = match active.is_empty() && self.plan.exposed {
             true => self.own_step(self.replicas.values()),
             false => self.own_step(active.iter().copied()),
@@ -440,10 +408,7 @@ impl MemberFeed {
 
     /// Returns whether a frontend was added.
     fn derive_services(&mut self, changes: &ReplicaChanges, has_staleness_changed: bool) -> bool {
-        let subscribed = self
-            .replicas
-            .iter()
-            .filter(|(id, _)| self.is_subscribed(**id));
+        let subscribed = self.replicas.iter().filter(|(id, _)| self.is_subscribed(**id));
         let sources = subscribed.filter_map(|(_, it)| it.group_state());
         let sources: Vec<&FeedState> = sources.chain([&self.configured_services]).collect();
         if changes.everything || changes.addresses || has_staleness_changed {
@@ -455,10 +420,8 @@ impl MemberFeed {
                 Arc::new(passed.filter(|_| !self.desired.is_stale_host).collect());
             self.desired.nodes =
                 Arc::new(sources.iter().flat_map(|it| &it.nodes).copied().collect());
-            self.desired.service_networks = complete()
-                .flat_map(|it| &it.service_networks)
-                .copied()
-                .collect();
+            self.desired.service_networks =
+                complete().flat_map(|it| &it.service_networks).copied().collect();
         }
         let default = SubscriptionSettings::default();
         let settings = self.settings.as_ref().unwrap_or(&default);
@@ -468,12 +431,9 @@ impl MemberFeed {
             before if before == uses_links => changes,
             _ => &everything,
         };
-        self.translations
-            .sync_service_ports(&sources, settings, changes);
-        let old = std::mem::replace(
-            &mut self.desired.frontends,
-            self.translations.entries().clone(),
-        );
+        self.translations.sync_service_ports(&sources, settings, changes);
+        let old =
+            std::mem::replace(&mut self.desired.frontends, self.translations.entries().clone());
         let mut changed = old.diff(&self.desired.frontends).into_iter();
         changed.any(|(_, before, _)| before.is_none())
     }

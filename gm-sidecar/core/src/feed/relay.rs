@@ -57,8 +57,7 @@ pub struct Relay {
 impl Relay {
     pub fn subscribe(&mut self, id: u64) {
         let snapshot = self.publisher.subscribe(id);
-        self.outputs
-            .extend(snapshot.map(|line| RelayOutput::Member(id, line)));
+        self.outputs.extend(snapshot.map(|line| RelayOutput::Member(id, line)));
     }
 
     pub fn unsubscribe(&mut self, id: u64) {
@@ -67,8 +66,7 @@ impl Relay {
         if let Some(JoinRequest { pod, .. }) = self.pods.remove(&id)
             && self.pods.values().all(|other| other.pod != pod)
         {
-            self.outputs
-                .push(RelayOutput::Operator(Request::Leave(pod)));
+            self.outputs.push(RelayOutput::Operator(Request::Leave(pod)));
         }
         self.acknowledge_applied_updates();
     }
@@ -82,33 +80,27 @@ impl Relay {
             }
             Request::Join(join) => {
                 self.pods.insert(id, join.clone());
-                self.outputs
-                    .push(RelayOutput::Operator(Request::Join(join)));
+                self.outputs.push(RelayOutput::Operator(Request::Join(join)));
             }
             Request::Report(report) => {
                 if let Some(pod) = self.pods.get(&id).map(|join| join.pod.clone()) {
-                    self.outputs
-                        .push(RelayOutput::Operator(Request::Report(TrafficReport {
-                            pod,
-                            ..report
-                        })));
+                    self.outputs.push(RelayOutput::Operator(Request::Report(TrafficReport {
+                        pod,
+                        ..report
+                    })));
                 }
             }
             Request::Traffic(mut counts) => {
                 // The operator may have been replaced by an older one.
-                let is_accepted = self
-                    .state()
-                    .is_some_and(|it| it.sums_traffic && !it.is_stale);
+                let is_accepted = self.state().is_some_and(|it| it.sums_traffic && !it.is_stale);
                 if let Some(join) = self.pods.get(&id).filter(|_| is_accepted) {
                     counts.pod.clone_from(&join.pod);
-                    self.outputs
-                        .push(RelayOutput::Operator(Request::Traffic(counts)));
+                    self.outputs.push(RelayOutput::Operator(Request::Traffic(counts)));
                 }
             }
             Request::Watch(watch) => {
                 self.watchers.insert(id, watch.pod.uid.clone());
-                self.outputs
-                    .push(RelayOutput::Operator(Request::Watch(watch)));
+                self.outputs.push(RelayOutput::Operator(Request::Watch(watch)));
             }
             // Ignore explicit leave requests. A local member leaves by closing its connection to
             // the relay.
@@ -145,29 +137,23 @@ impl Relay {
         let line = match response {
             Response::Snapshot(items) => Some(self.publisher.publish_snapshot(items)),
             Response::Update(update) => self.publisher.publish_update(update),
-            Response::Admitted {
-                ref pod,
-                ref behind,
-            } => {
+            Response::Admitted { ref pod, ref behind } => {
                 for (id, join) in self.pods.iter_mut().filter(|(_, join)| join.pod == *pod) {
                     join.confirmed = behind.is_empty();
-                    self.outputs
-                        .push(RelayOutput::Member(*id, encode(&response)));
+                    self.outputs.push(RelayOutput::Member(*id, encode(&response)));
                 }
                 None
             }
             Response::Configured { ref pod, .. } => {
                 for (id, _) in self.watchers.extract_if(.., |_, uid| uid == pod) {
-                    self.outputs
-                        .push(RelayOutput::Member(id, encode(&response)));
+                    self.outputs.push(RelayOutput::Member(id, encode(&response)));
                 }
                 None
             }
         };
         if let Some(line) = line {
             self.broadcast(&line);
-            self.unacknowledged
-                .push_back(self.publisher.last_sequence());
+            self.unacknowledged.push_back(self.publisher.last_sequence());
             self.acknowledge_applied_updates();
         }
     }
@@ -176,8 +162,7 @@ impl Relay {
     pub fn handle_disconnect(&mut self, now: Instant) {
         self.has_fast_heartbeats = false;
         self.operator_state = None;
-        self.own_services_from
-            .get_or_insert(now + OWN_SERVICES_DELAY);
+        self.own_services_from.get_or_insert(now + OWN_SERVICES_DELAY);
         if self.state().is_some_and(|it| !it.is_stale) {
             self.publish_local_update(Update::stale());
         }
@@ -186,10 +171,7 @@ impl Relay {
     /// Starts from the state that a previous agent saved. Call this before the first connection.
     pub fn restore(&mut self, state: FeedState, now: Instant) {
         self.own_services_from = Some(now + OWN_SERVICES_DELAY);
-        let line = self.publisher.publish_snapshot(FeedState {
-            is_stale: true,
-            ..state
-        });
+        let line = self.publisher.publish_snapshot(FeedState { is_stale: true, ..state });
         self.broadcast(&line);
     }
 
@@ -224,11 +206,7 @@ impl Relay {
     }
 
     fn refresh(&mut self, refresh: impl FnOnce(&FeedState) -> Update, mut save: impl Save) {
-        if let Some(update) = self
-            .state()
-            .map(refresh)
-            .filter(|update| !update.is_empty())
-        {
+        if let Some(update) = self.state().map(refresh).filter(|update| !update.is_empty()) {
             save(&Response::Update(update.clone()), self.state());
             self.publish_local_update(update);
         }
@@ -256,16 +234,11 @@ impl Relay {
 
     fn broadcast(&mut self, line: &EncodedMessage) {
         let all = self.publisher.subscribers();
-        self.outputs
-            .extend(all.map(|id| RelayOutput::Member(id, line.clone())));
+        self.outputs.extend(all.map(|id| RelayOutput::Member(id, line.clone())));
     }
 
     fn acknowledge_applied_updates(&mut self) {
-        let applied = self
-            .pods
-            .keys()
-            .map(|id| self.publisher.last_acked_sequence(*id))
-            .min();
+        let applied = self.pods.keys().map(|id| self.publisher.last_acked_sequence(*id)).min();
         let is_applied = |sequence: &mut u64| applied.is_none_or(|applied| *sequence <= applied);
         while self.unacknowledged.pop_front_if(is_applied).is_some() {
             self.outputs.push(RelayOutput::Operator(Request::Ack));

@@ -104,10 +104,7 @@ pub struct ReplicaChanges {
 
 impl ReplicaChanges {
     pub fn new_full_resync() -> Self {
-        Self {
-            everything: true,
-            ..Self::default()
-        }
+        Self { everything: true, ..Self::default() }
     }
 }
 
@@ -161,15 +158,9 @@ impl GroupReplica {
                     changes.addresses |= !(items.nodes.is_empty()
                         && items.service_networks.is_empty()
                         && items.passed.is_empty());
-                    changes
-                        .keys
-                        .extend(items.keys.into_keys().chain(items.hosts.into_keys()));
-                    let peers = [
-                        items.members,
-                        items.former_members,
-                        items.reassigned,
-                        items.nodes,
-                    ];
+                    changes.keys.extend(items.keys.into_keys().chain(items.hosts.into_keys()));
+                    let peers =
+                        [items.members, items.former_members, items.reassigned, items.nodes];
                     changes.peers.extend(peers.into_iter().flatten());
                     let held_back = items.held_back.remove(&self.namespace).unwrap_or_default();
                     changes.peers.extend(held_back.into_keys());
@@ -284,19 +275,13 @@ impl GroupReplica {
         if changes.everything {
             addresses.extend(peers.iter().map(|(address, _)| address));
             for replica in replicas {
-                let listed = replica
-                    .items
-                    .iter()
-                    .flat_map(|it| [&it.members, &it.former_members]);
+                let listed = replica.items.iter().flat_map(|it| [&it.members, &it.former_members]);
                 addresses.extend(listed.flatten().chain(replica.departed.keys()));
                 addresses.extend(replica.items.iter().flat_map(|it| it.must_encrypt.keys()));
             }
         }
         for address in addresses {
-            peers.set(
-                address,
-                replicas.iter().filter_map(|it| it.peer(address)).max(),
-            );
+            peers.set(address, replicas.iter().filter_map(|it| it.peer(address)).max());
         }
     }
 
@@ -328,18 +313,10 @@ impl GroupReplica {
             listed.chain(held_back).chain(replica.own.keys()).copied()
         });
         let highest = |address| {
-            Some((
-                address,
-                replicas
-                    .iter()
-                    .filter_map(|it| it.migration_step(address))
-                    .max()?,
-            ))
+            Some((address, replicas.iter().filter_map(|it| it.migration_step(address)).max()?))
         };
         let steps = addresses.filter_map(highest);
-        steps
-            .filter(|(_, step)| *step < MigrationStep::Bidirectional)
-            .collect()
+        steps.filter(|(_, step)| *step < MigrationStep::Bidirectional).collect()
     }
 
     /// Returns whether this pod may start.
@@ -386,16 +363,10 @@ impl GroupReplica {
             return Vec::new();
         }
         self.rounds = self.rounds.saturating_add(1);
-        let interval = if self.can_pod_start() {
-            HELLO_INTERVAL
-        } else {
-            INITIAL_HELLO_INTERVAL
-        };
+        let interval = if self.can_pod_start() { HELLO_INTERVAL } else { INITIAL_HELLO_INTERVAL };
         self.next_round = Some(now + interval);
         let behind = self.behind.iter().flatten().copied();
-        behind
-            .filter(|address| self.peer(*address) >= Some(Peer::Former))
-            .collect()
+        behind.filter(|address| self.peer(*address) >= Some(Peer::Former)).collect()
     }
 
     /// Returns the time at which [`Self::poll_hello_recipients`] must next be called.

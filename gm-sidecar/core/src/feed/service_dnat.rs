@@ -63,10 +63,7 @@ pub struct DnatEntry {
 
 impl DnatTable {
     pub fn new(seed: String) -> Self {
-        Self {
-            seed,
-            ..Self::default()
-        }
+        Self { seed, ..Self::default() }
     }
 
     pub fn entries(&self) -> &SharedMap<ServiceFrontend, DnatEntry> {
@@ -116,20 +113,14 @@ impl DnatTable {
         if changed.everything || changed.frontends || has_new_owner {
             for (key, port) in sources.iter().flat_map(|it| &it.ports) {
                 for (target, frontend) in dnat_frontends(port, settings) {
-                    let map = if is_foreign(frontend, settings) {
-                        &mut foreign
-                    } else {
-                        &mut desired
-                    };
+                    let map =
+                        if is_foreign(frontend, settings) { &mut foreign } else { &mut desired };
                     map.entry(target).or_insert((key, port, frontend));
                 }
             }
             self.foreign_addresses = foreign.keys().filter_map(|it| it.address).collect();
             for (target, value) in foreign {
-                let node_port = ServiceFrontend {
-                    address: None,
-                    ..target
-                };
+                let node_port = ServiceFrontend { address: None, ..target };
                 let has_node_port =
                     target.port == Frontend::ALL_PORTS || desired.contains_key(&node_port);
                 if !target
@@ -148,10 +139,7 @@ impl DnatTable {
             // Only endpoints changed, so every entry still belongs to the same Service port. Visit
             // the changed ports instead of all ports.
             for source in sources {
-                let ports = changed
-                    .ports
-                    .iter()
-                    .filter_map(|it| source.ports.get_key_value(it));
+                let ports = changed.ports.iter().filter_map(|it| source.ports.get_key_value(it));
                 for (key, port) in ports {
                     for (target, frontend) in dnat_frontends(port, settings) {
                         if self.entries.get(&target).is_some_and(|it| it.port == *key) {
@@ -174,10 +162,8 @@ impl DnatTable {
                 eligible.retain(|it| !self.silent_endpoints.contains(it));
             }
             if frontend.affinity {
-                eligible = self
-                    .select_affinity_endpoint(&eligible, old_slots)
-                    .into_iter()
-                    .collect();
+                eligible =
+                    self.select_affinity_endpoint(&eligible, old_slots).into_iter().collect();
             }
             let entry = DnatEntry {
                 port: key.clone(),
@@ -203,10 +189,7 @@ impl DnatTable {
         let is_listed = |source: &&FeedState| {
             source.members.contains(&address)
                 || source.former_members.contains(&address)
-                || source
-                    .service_networks
-                    .iter()
-                    .any(|it| it.contains(&address))
+                || source.service_networks.iter().any(|it| it.contains(&address))
                 || (has_node_port && source.nodes.contains(&address))
         };
         sources.iter().any(is_listed)
@@ -243,25 +226,20 @@ fn dnat_frontends<'a>(
     };
     let mut optional = own().filter(|it| it.optional).filter_map(|it| it.address);
     let is_left_to_node = optional.any(|address| settings.left_to_node.contains(&address));
-    own()
-        .filter(move |_| !is_left_to_node)
-        .flat_map(|frontend| {
-            let has_family = |family: &Family| {
-                frontend
-                    .address
-                    .is_none_or(|it| Family::from_address(it) == *family)
+    own().filter(move |_| !is_left_to_node).flat_map(|frontend| {
+        let has_family =
+            |family: &Family| frontend.address.is_none_or(|it| Family::from_address(it) == *family);
+        let families = [Family::V4, Family::V6].into_iter().filter(has_family);
+        families.map(move |family| {
+            let target = ServiceFrontend {
+                family,
+                address: frontend.address,
+                protocol: frontend.protocol,
+                port: frontend.port,
             };
-            let families = [Family::V4, Family::V6].into_iter().filter(has_family);
-            families.map(move |family| {
-                let target = ServiceFrontend {
-                    family,
-                    address: frontend.address,
-                    protocol: frontend.protocol,
-                    port: frontend.port,
-                };
-                (target, frontend)
-            })
+            (target, frontend)
         })
+    })
 }
 
 /// Returns two sets of Service endpoints:
@@ -284,15 +262,10 @@ fn select_endpoints(
         port.endpoints_for(frontend.local, &settings.node, settings.zone.as_deref());
     candidates.retain(is_usable);
     let any_ready = candidates.iter().any(|it| it.state == EndpointState::Ready);
-    let eligible = candidates
-        .iter()
-        .filter(|it| !any_ready || it.state == EndpointState::Ready);
+    let eligible = candidates.iter().filter(|it| !any_ready || it.state == EndpointState::Ready);
     let serving = (port.endpoints.iter())
         .filter(|it| target.protocol == ServiceProtocol::Udp && is_usable(it));
-    (
-        eligible.map(|it| it.address).collect(),
-        serving.map(|it| it.address).collect(),
-    )
+    (eligible.map(|it| it.address).collect(), serving.map(|it| it.address).collect())
 }
 
 /// Arranges `endpoints` in a list. Where possible, each endpoint keeps the index that it had in
@@ -301,11 +274,8 @@ fn order_endpoints_stably(
     old: &[SocketAddr],
     mut endpoints: BTreeSet<SocketAddr>,
 ) -> Vec<SocketAddr> {
-    let kept: Vec<Option<SocketAddr>> = (0..endpoints.len())
-        .map(|index| endpoints.take(old.get(index)?))
-        .collect();
-    let filled = kept
-        .into_iter()
-        .map(|it| it.or_else(|| endpoints.pop_first()));
+    let kept: Vec<Option<SocketAddr>> =
+        (0..endpoints.len()).map(|index| endpoints.take(old.get(index)?)).collect();
+    let filled = kept.into_iter().map(|it| it.or_else(|| endpoints.pop_first()));
     filled.flatten().collect()
 }

@@ -61,20 +61,11 @@ impl TrafficMeter {
         counters.sort_by_key(|it| (it.kind, std::cmp::Reverse(it.idle_seconds)));
         let mut requests = BTreeMap::new();
         self.plaintext.clear();
-        for FlowCounter {
-            kind,
-            mut flow,
-            bytes,
-            idle_seconds,
-        } in counters
-        {
-            let (key, is_plaintext) = (
-                (kind, flow.clone()),
-                flow.treatment.verdict() == Verdict::Plaintext,
-            );
-            let before = previous
-                .as_ref()
-                .map_or(inherited.then_some(bytes), |it| it.get(&key).copied());
+        for FlowCounter { kind, mut flow, bytes, idle_seconds } in counters {
+            let (key, is_plaintext) =
+                ((kind, flow.clone()), flow.treatment.verdict() == Verdict::Plaintext);
+            let before =
+                previous.as_ref().map_or(inherited.then_some(bytes), |it| it.get(&key).copied());
             current.insert(key, bytes);
             let connection = (flow.direction, flow.peer, flow.protocol, flow.port);
             match kind {
@@ -182,12 +173,7 @@ mod tests {
             port,
             ..CountedFlow::overflow(treatment)
         };
-        FlowCounter {
-            kind,
-            flow,
-            bytes,
-            idle_seconds: 0,
-        }
+        FlowCounter { kind, flow, bytes, idle_seconds: 0 }
     }
 
     fn send(
@@ -196,9 +182,7 @@ mod tests {
         inherited: bool,
     ) -> Vec<TrafficCounts> {
         let now = Instant::now();
-        meter.record(counters, inherited, now, |it| {
-            it.bypass = it.peer.map(|_| "x".repeat(70))
-        });
+        meter.record(counters, inherited, now, |it| it.bypass = it.peer.map(|_| "x".repeat(70)));
         meter.hurry();
         meter.poll_messages(None, now)
     }
@@ -206,12 +190,9 @@ mod tests {
     #[test]
     fn each_byte_is_sent_once_and_plaintext_survives_a_restart() {
         let mut meter = TrafficMeter::default();
-        for (value, expected) in [
-            (100, vec![0]),
-            (130, vec![60, 30]),
-            (130, vec![0]),
-            (5, vec![10, 5]),
-        ] {
+        for (value, expected) in
+            [(100, vec![0]), (130, vec![60, 30]), (130, vec![0]), (5, vec![10, 5])]
+        {
             let counters = vec![
                 counter(CounterKind::Responses, Treatment::Unclassified, 53, value),
                 counter(CounterKind::Classified, Treatment::Exception, 53, value),

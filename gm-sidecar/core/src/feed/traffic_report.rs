@@ -82,9 +82,7 @@ impl ProbeTracker {
         for (address, peer) in &self.peers {
             let missed = peer.outstanding.saturating_sub(1);
             if missed > 0 || !peer.has_responded {
-                report
-                    .problems
-                    .push((*address, MigrationProblem::Unanswered(missed)));
+                report.problems.push((*address, MigrationProblem::Unanswered(missed)));
             }
         }
     }
@@ -107,27 +105,23 @@ pub fn report_unencrypted_flows(
     let key = |flow: &Flow| (flow.direction, flow.peer, flow.protocol, flow.port);
     recorded.sort_by_key(|(flow, idle)| (key(flow), *idle));
     recorded.dedup_by_key(|(flow, _)| key(flow));
-    recorded.retain_mut(
-        |(flow, idle)| match (flow.reason, step_for_peer(flow.peer)) {
-            (ExposureReason::Outsider, None)
-                if report.denies_outsiders && flow.direction == FlowDirection::Inbound =>
-            {
-                flow.reason = ExposureReason::Refused;
-                true
-            }
-            (ExposureReason::Outsider, step) => step.is_none(),
-            (ExposureReason::Migrating, Some(MigrationStep::InboundOptional))
-                if *idle < UNENCRYPTED_REPORT_WINDOW_SECS =>
-            {
-                report
-                    .problems
-                    .push((flow.peer, MigrationProblem::Unencrypted));
-                true
-            }
-            (ExposureReason::Migrating, step) => step == Some(MigrationStep::InboundOnly),
-            _ => true,
-        },
-    );
+    recorded.retain_mut(|(flow, idle)| match (flow.reason, step_for_peer(flow.peer)) {
+        (ExposureReason::Outsider, None)
+            if report.denies_outsiders && flow.direction == FlowDirection::Inbound =>
+        {
+            flow.reason = ExposureReason::Refused;
+            true
+        }
+        (ExposureReason::Outsider, step) => step.is_none(),
+        (ExposureReason::Migrating, Some(MigrationStep::InboundOptional))
+            if *idle < UNENCRYPTED_REPORT_WINDOW_SECS =>
+        {
+            report.problems.push((flow.peer, MigrationProblem::Unencrypted));
+            true
+        }
+        (ExposureReason::Migrating, step) => step == Some(MigrationStep::InboundOnly),
+        _ => true,
+    });
     recorded.sort_by_key(|(flow, idle)| (flow.reason, flow.direction, *idle));
     let denied = recorded.iter().filter(|(flow, idle)| {
         flow.reason == ExposureReason::Migrating
@@ -158,25 +152,15 @@ mod tests {
     const PEER: IpAddr = IpAddr::V6(std::net::Ipv6Addr::from_bits(u128::MAX));
 
     fn flow(reason: ExposureReason, port: u16) -> Flow {
-        Flow {
-            reason,
-            direction: FlowDirection::Outbound,
-            peer: PEER,
-            protocol: 132,
-            port,
-        }
+        Flow { reason, direction: FlowDirection::Outbound, peer: PEER, protocol: 132, port }
     }
 
     #[test]
     fn reports_peer_while_probes_are_unanswered() {
         let mut probes = ProbeTracker::default();
-        for (answers, expected) in [
-            (false, Some(0)),
-            (true, Some(1)),
-            (false, None),
-            (true, Some(1)),
-            (true, None),
-        ] {
+        for (answers, expected) in
+            [(false, Some(0)), (true, Some(1)), (false, None), (true, Some(1)), (true, None)]
+        {
             let mut report = TrafficReport::default();
             probes.start_probe_round(&[PEER].into());
             probes.add_to_report(&mut report);
@@ -210,18 +194,9 @@ mod tests {
 
     #[test]
     fn recent_plaintext_flows_with_members_are_checked_against_the_policies() {
-        let policies = NetworkPolicies {
-            ingress: None,
-            egress: Some(Vec::new()),
-        };
-        let inbound = Flow {
-            direction: FlowDirection::Inbound,
-            ..flow(Migrating, 80)
-        };
-        let probe = Flow {
-            protocol: UDP,
-            ..flow(Migrating, HELLO_PORT)
-        };
+        let policies = NetworkPolicies { ingress: None, egress: Some(Vec::new()) };
+        let inbound = Flow { direction: FlowDirection::Inbound, ..flow(Migrating, 80) };
+        let probe = Flow { protocol: UDP, ..flow(Migrating, HELLO_PORT) };
         for (flow, idle, step, is_denied) in [
             (probe, 9, Some(InboundOnly), false),
             (flow(Migrating, HELLO_PORT), 9, Some(InboundOnly), true),
@@ -235,10 +210,7 @@ mod tests {
             let is_allowed =
                 |flow: &Flow| policies.allows(flow.direction, flow.peer, flow.protocol, flow.port);
             report_unencrypted_flows(&mut report, vec![(flow, idle)], is_allowed, |_| step);
-            assert_eq!(
-                report.denied_flows,
-                Vec::from_iter(is_denied.then_some(flow))
-            );
+            assert_eq!(report.denied_flows, Vec::from_iter(is_denied.then_some(flow)));
         }
     }
 
@@ -253,9 +225,7 @@ mod tests {
             (&[(Migrating, 0)], Some(InboundOptional), &[Migrating], 1),
         ] {
             let mut report = TrafficReport::default();
-            let flows = recorded
-                .iter()
-                .map(|(reason, idle)| (flow(*reason, 80), *idle));
+            let flows = recorded.iter().map(|(reason, idle)| (flow(*reason, 80), *idle));
             report_unencrypted_flows(&mut report, flows.collect(), |_| true, |_| step);
             let reasons: Vec<_> = report.flows.iter().map(|(it, _)| it.reason).collect();
             assert_eq!(
@@ -276,14 +246,9 @@ mod tests {
             |_| true,
             |_| None,
         );
-        assert_eq!(
-            (report.flows[0].0.reason, report.omitted_flows),
-            (Outsider, 36)
-        );
-        let problem = MigrationProblem::NotAdopted {
-            port: u16::MAX,
-            service: (PEER, u16::MAX).into(),
-        };
+        assert_eq!((report.flows[0].0.reason, report.omitted_flows), (Outsider, 36));
+        let problem =
+            MigrationProblem::NotAdopted { port: u16::MAX, service: (PEER, u16::MAX).into() };
         report.problems = vec![(PEER, problem); TrafficReport::MAX_LIST_LEN];
         report.denied_flows = vec![flow(Migrating, u16::MAX); TrafficReport::MAX_SAMPLES];
         let mut dropped = DroppedFlow::new("x".repeat(40), FlowDirection::Outbound, u64::MAX);

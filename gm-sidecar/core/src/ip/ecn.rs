@@ -79,10 +79,7 @@ mod tests {
         let sum = checksum::finish(checksum::sum(&packet));
         packet[10..12].copy_from_slice(&sum);
         set_ecn(&mut packet, 0b11);
-        assert_eq!(
-            Header::parse(&packet).expect("well formed").traffic_class,
-            0xbb
-        );
+        assert_eq!(Header::parse(&packet).expect("well formed").traffic_class, 0xbb);
         assert_eq!(checksum::fold(checksum::sum(&packet)), 0xffff);
 
         let mut packet = vec![0x6b, 0xa5, 1, 2, 0, 0, 59, 64];

@@ -60,11 +60,8 @@ impl Flow {
     pub fn hash(&self) -> u64 {
         const HASH_MULTIPLIER: u64 = 0x9e37_79b9_7f4a_7c15;
         let mut state = 0u64;
-        let mut mix = |value: u64| {
-            state = (state ^ value)
-                .wrapping_mul(HASH_MULTIPLIER)
-                .rotate_left(29)
-        };
+        let mut mix =
+            |value: u64| state = (state ^ value).wrapping_mul(HASH_MULTIPLIER).rotate_left(29);
         mix(self.source as u64);
         mix((self.source >> 64) as u64);
         mix(self.destination as u64);
@@ -88,9 +85,6 @@ pub struct SocketPair {
 impl SocketPair {
     #[must_use]
     pub fn reversed(self) -> Self {
-        Self {
-            source: self.destination,
-            destination: self.source,
-        }
+        Self { source: self.destination, destination: self.source }
     }
 }

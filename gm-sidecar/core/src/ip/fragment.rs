@@ -57,9 +57,7 @@ impl<'a> Fragments<'a> {
     /// Returns the number of fragments, which is 1 if the packet fits the MTU.
     pub fn fragment_count(&self) -> usize {
         let payload = self.packet.len() - self.header_length;
-        1 + payload
-            .saturating_sub(self.first_payload)
-            .div_ceil(self.later_payload)
+        1 + payload.saturating_sub(self.first_payload).div_ceil(self.later_payload)
     }
 
     fn payload_range(&self, index: usize) -> std::ops::Range<usize> {
@@ -68,22 +66,14 @@ impl<'a> Fragments<'a> {
             0 => self.header_length,
             _ => self.header_length + self.first_payload + (index - 1) * self.later_payload,
         };
-        let size = if index == 0 {
-            self.first_payload
-        } else {
-            self.later_payload
-        };
+        let size = if index == 0 { self.first_payload } else { self.later_payload };
         start.min(end)..(start + size).min(end)
     }
 
     /// Returns the length in bytes of fragment `index` (zero-based).
     pub fn fragment_length(&self, index: usize) -> usize {
         self.payload_range(index).len()
-            + if index == 0 {
-                self.header_length
-            } else {
-                self.later_header_length
-            }
+            + if index == 0 { self.header_length } else { self.later_header_length }
     }
 
     /// Writes the fragment with the given index into `out`.
@@ -135,14 +125,10 @@ fn copy_ipv4_options(options: &[u8], out: &mut [u8]) -> Result<usize, MalformedP
             1 => 1,
             _ => usize::from(*options.get(from + 1).ok_or(MalformedPacket)?),
         };
-        let option = options
-            .get(from..from + length)
-            .filter(|_| length > 0)
-            .ok_or(MalformedPacket)?;
+        let option =
+            options.get(from..from + length).filter(|_| length > 0).ok_or(MalformedPacket)?;
         if kind & IP_OPTION_COPIED_FLAG != 0 {
-            out.get_mut(to..to + length)
-                .ok_or(MalformedPacket)?
-                .copy_from_slice(option);
+            out.get_mut(to..to + length).ok_or(MalformedPacket)?.copy_from_slice(option);
             to += length;
         }
         from += length;
@@ -175,10 +161,7 @@ mod tests {
             assert!(fragment.len() <= mtu);
             let header = Header::parse(fragment).expect("well formed");
             assert_eq!(header.total_length, fragment.len());
-            assert_eq!(
-                checksum::fold(checksum::sum(&fragment[..header.header_length])),
-                0xffff
-            );
+            assert_eq!(checksum::fold(checksum::sum(&fragment[..header.header_length])), 0xffff);
             assert!(more, "nothing follows the last fragment");
             let flags_and_offset = u16::from_be_bytes([fragment[6], fragment[7]]);
             let base = *first.get_or_insert(flags_and_offset & FRAGMENT_OFFSET_MASK);

@@ -46,9 +46,7 @@ fn write_packet_too_big_v4(
     mtu: usize,
     out: &mut [u8; MAX_ERROR_LEN],
 ) -> Option<usize> {
-    let quoted = packet
-        .len()
-        .min(MAX_ERROR_LEN_V4 - IPV4_HEADER_LEN - ICMP_HEADER_LEN);
+    let quoted = packet.len().min(MAX_ERROR_LEN_V4 - IPV4_HEADER_LEN - ICMP_HEADER_LEN);
     let length = IPV4_HEADER_LEN + ICMP_HEADER_LEN + quoted;
     let (head, body) = out[..length].split_at_mut(IPV4_HEADER_LEN);
     head.copy_from_slice(&[
@@ -93,18 +91,12 @@ fn write_packet_too_big_v6(
     mtu: usize,
     out: &mut [u8; MAX_ERROR_LEN],
 ) -> Option<usize> {
-    let quoted = packet
-        .len()
-        .min(MAX_ERROR_LEN - IPV6_HEADER_LEN - ICMP_HEADER_LEN);
+    let quoted = packet.len().min(MAX_ERROR_LEN - IPV6_HEADER_LEN - ICMP_HEADER_LEN);
     let length = IPV6_HEADER_LEN + ICMP_HEADER_LEN + quoted;
     let (head, body) = out[..length].split_at_mut(IPV6_HEADER_LEN);
     head[..8].copy_from_slice(&[0x60, 0, 0, 0, 0, 0, protocol::ICMPV6, 64]);
     head[4..6].copy_from_slice(&((length - IPV6_HEADER_LEN) as u16).to_be_bytes());
-    let source = if header.is_multicast() {
-        packet.get(8..24)?
-    } else {
-        packet.get(24..40)?
-    };
+    let source = if header.is_multicast() { packet.get(8..24)? } else { packet.get(24..40)? };
     head[8..24].copy_from_slice(source);
     head[24..40].copy_from_slice(packet.get(8..24)?);
 
@@ -130,14 +122,8 @@ mod tests {
         let length = write_packet_too_big(&packet, &header, 1400, &mut out).expect("an ICMP error");
         let response = &out[..length];
         let read = Header::parse(response).expect("well formed");
-        assert_eq!(
-            (length, read.total_length, read.protocol),
-            (576, 576, protocol::ICMP)
-        );
-        assert_eq!(
-            (read.source, read.destination),
-            (header.destination, header.source)
-        );
+        assert_eq!((length, read.total_length, read.protocol), (576, 576, protocol::ICMP));
+        assert_eq!((read.source, read.destination), (header.destination, header.source));
         assert_eq!(response[20..22], [3, 4]);
         assert_eq!(response[24..28], [0, 0, 0x05, 0x78]);
         assert_eq!(response[28..], packet[..548]);
@@ -153,10 +139,7 @@ mod tests {
         packet.resize(2000, 7);
         let header = Header::parse(&packet).expect("well formed");
         let mut out = [0; MAX_ERROR_LEN];
-        assert_eq!(
-            write_packet_too_big(&packet, &header, 1400, &mut out),
-            Some(1280)
-        );
+        assert_eq!(write_packet_too_big(&packet, &header, 1400, &mut out), Some(1280));
         assert_eq!(out[40..48].first_chunk(), Some(&[2u8, 0]));
         assert_eq!(out[44..48], 1400u32.to_be_bytes());
         let pseudo = checksum::pseudo_header_sum(&out[8..40], 58, 1240);

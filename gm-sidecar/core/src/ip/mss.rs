@@ -36,9 +36,7 @@ pub fn clamp_mss(packet: &mut [u8], header: &Header, mtu: usize) -> bool {
         Family::V4 => 20,
         Family::V6 => 40,
     };
-    let limit = u16::try_from(mtu.saturating_sub(network + 20))
-        .unwrap_or(u16::MAX)
-        .max(MIN_MSS);
+    let limit = u16::try_from(mtu.saturating_sub(network + 20)).unwrap_or(u16::MAX).max(MIN_MSS);
     let Some(transport) = packet.get_mut(header.header_length..header.total_length) else {
         return false;
     };
@@ -55,9 +53,7 @@ pub fn clamp_mss(packet: &mut [u8], header: &Header, mtu: usize) -> bool {
             at += 1;
             continue;
         }
-        let length = transport
-            .get(at + 1)
-            .map_or(0, |length| usize::from(*length));
+        let length = transport.get(at + 1).map_or(0, |length| usize::from(*length));
         if length < 2 || at + length > end {
             break;
         }
@@ -104,16 +100,7 @@ mod tests {
         assert_eq!(options.len() % 4, 0);
         let mut packet = hex::decode("4500000000004000400600000a0000010a000002").expect("hex");
         packet.extend([0x30, 0x39, 0, 80, 0, 0, 0, 1, 0, 0, 0, 0]);
-        packet.extend([
-            (((20 + options.len()) / 4) << 4) as u8,
-            TCP_SYN,
-            0xff,
-            0xff,
-            0,
-            0,
-            0,
-            0,
-        ]);
+        packet.extend([(((20 + options.len()) / 4) << 4) as u8, TCP_SYN, 0xff, 0xff, 0, 0, 0, 0]);
         packet.extend(options);
         let length = packet.len() as u16;
         packet[2..4].copy_from_slice(&length.to_be_bytes());
@@ -138,10 +125,7 @@ mod tests {
 
     #[test]
     fn lowers_large_mss_and_updates_checksum() {
-        assert_eq!(
-            clamp_options(&[2, 4, 0x05, 0xb4], 1420),
-            (true, vec![2, 4, 0x05, 0x64])
-        );
+        assert_eq!(clamp_options(&[2, 4, 0x05, 0xb4], 1420), (true, vec![2, 4, 0x05, 0x64]));
         // A single NOP puts the MSS option at an odd offset.
         assert_eq!(
             clamp_options(&[1, 2, 4, 0x05, 0xb4, 1, 1, 0], 1420),
@@ -152,10 +136,7 @@ mod tests {
     #[test]
     fn ignores_small_mss_and_malformed_options() {
         assert!(!clamp_options(&[2, 4, 0x05, 0x04], 1420).0);
-        assert!(
-            !clamp_options(&[3, 0, 2, 4], 1420).0,
-            "a zero-length option stops parsing"
-        );
+        assert!(!clamp_options(&[3, 0, 2, 4], 1420).0, "a zero-length option stops parsing");
         assert!(
             !clamp_options(&[3, 200, 2, 4], 1420).0,
             "an option that overruns the header stops parsing"
@@ -170,10 +151,7 @@ mod tests {
         assert_eq!(clamp_options(&announced, 1426), (true, rounded));
         let authenticated = [&announced[..], &[OPTION_TCP_AO, 4, 0, 0]].concat();
         assert!(!clamp_options(&authenticated, 1426).0);
-        assert!(
-            !clamp_options(&[2, 4, 0x02, 0x18], 1426).0,
-            "536 is the minimum"
-        );
+        assert!(!clamp_options(&[2, 4, 0x02, 0x18], 1426).0, "536 is the minimum");
     }
 
     #[test]

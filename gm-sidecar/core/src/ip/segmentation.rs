@@ -69,14 +69,7 @@ impl<'a> Segments<'a> {
         if packet.len() <= headers || payload_per_segment == 0 {
             return Err(MalformedPacket);
         }
-        Ok(Self {
-            packet,
-            family,
-            tcp,
-            transport,
-            headers,
-            payload_per_segment,
-        })
+        Ok(Self { packet, family, tcp, transport, headers, payload_per_segment })
     }
 
     /// Splits a non-GSO TCP segment that exceeds `mtu`, as if it were a GSO packet.
@@ -91,11 +84,8 @@ impl<'a> Segments<'a> {
             Family::V4 => GsoType::TcpV4,
             Family::V6 => GsoType::TcpV6,
         };
-        let virtio = VirtioHeader {
-            segmentation,
-            segment_size: u16::MAX,
-            ..VirtioHeader::NO_OFFLOAD
-        };
+        let virtio =
+            VirtioHeader { segmentation, segment_size: u16::MAX, ..VirtioHeader::NO_OFFLOAD };
         let segments = Self::new(packet, header, &virtio, mtu).ok()?;
         let addresses = match header.family {
             Family::V4 => packet.get(12..20)?,
@@ -127,11 +117,7 @@ impl<'a> Segments<'a> {
     #[inline]
     pub fn write_segment(&self, index: usize, out: &mut [u8]) {
         let length = self.segment_length(index);
-        assert_eq!(
-            out.len(),
-            length,
-            "buffer length must equal the segment length"
-        );
+        assert_eq!(out.len(), length, "buffer length must equal the segment length");
         let skip = index * self.payload_per_segment;
         let (headers, payload) = out.split_at_mut(self.headers);
         headers.copy_from_slice(&self.packet[..self.headers]);
@@ -195,10 +181,7 @@ fn has_tcp_auth_option(mut options: &[u8]) -> bool {
             OPTION_END => return false,
             OPTION_NOP => rest,
             OPTION_TCP_MD5 | OPTION_TCP_AO => return true,
-            _ => match rest
-                .first()
-                .and_then(|length| options.get(usize::from(*length)..))
-            {
+            _ => match rest.first().and_then(|length| options.get(usize::from(*length)..)) {
                 Some(after) if after.len() < options.len() => after,
                 _ => return true,
             },

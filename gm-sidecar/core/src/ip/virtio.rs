@@ -85,11 +85,7 @@ impl VirtioHeader {
             GsoType::Udp => 5,
         };
         [
-            if self.needs_checksum {
-                NEEDS_CHECKSUM
-            } else {
-                0
-            },
+            if self.needs_checksum { NEEDS_CHECKSUM } else { 0 },
             segmentation,
             h0,
             h1,
@@ -127,10 +123,7 @@ mod tests {
             checksum_offset: 16,
         };
         assert_eq!(VirtioHeader::parse(&header.encode()), Some(header));
-        assert_eq!(
-            VirtioHeader::parse(&[0; HEADER_LEN]),
-            Some(VirtioHeader::NO_OFFLOAD)
-        );
+        assert_eq!(VirtioHeader::parse(&[0; HEADER_LEN]), Some(VirtioHeader::NO_OFFLOAD));
         assert_eq!(
             VirtioHeader::parse(&[0, 3, 0, 0, 0, 0, 0, 0, 0, 0]),
             None,

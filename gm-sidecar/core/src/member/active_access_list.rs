@@ -83,11 +83,7 @@ impl ActiveAccessList {
                 *association = *new;
             }
         }
-        self.transition = Some(AccessListTransition {
-            at,
-            old_rules,
-            immediate: false,
-        });
+        self.transition = Some(AccessListTransition { at, old_rules, immediate: false });
     }
 
     /// Switches to a new access list immediately, although the peers do not switch until `at`.
@@ -95,11 +91,8 @@ impl ActiveAccessList {
     /// This member stops sending plaintext for flows that now require encryption. It accepts
     /// plaintext for those flows until the peers have switched.
     pub(super) fn switch_immediately(&mut self, at: Instant) {
-        self.transition = Some(AccessListTransition {
-            at,
-            old_rules: self.rules(),
-            immediate: true,
-        });
+        self.transition =
+            Some(AccessListTransition { at, old_rules: self.rules(), immediate: true });
     }
 
     /// Recomputes the rules to enforce at `now`. `announced` is the key server's latest access
@@ -146,10 +139,7 @@ impl ActiveAccessList {
         }
         self.entries = announced
             .iter()
-            .map(|rule| AccessListEntry {
-                rule: rule.clone(),
-                accepts_both: false,
-            })
+            .map(|rule| AccessListEntry { rule: rule.clone(), accepts_both: false })
             .collect();
     }
 
@@ -163,10 +153,7 @@ impl ActiveAccessList {
 
     /// Returns the rules that select the SA for outbound packets.
     pub(super) fn rules(&self) -> Vec<Rule> {
-        self.entries
-            .iter()
-            .map(|entry| entry.rule.clone())
-            .collect()
+        self.entries.iter().map(|entry| entry.rule.clone()).collect()
     }
 
     /// Returns the access list as entries for the kernel to enforce.
@@ -184,10 +171,9 @@ impl ActiveAccessList {
             treatment: match entry.rule.action {
                 Action::Clear if entry.accepts_both => SEND_PLAINTEXT_ACCEPT_BOTH,
                 Action::Clear => FlowAction::Plaintext,
-                Action::Protect { .. } => FlowAction::Protect {
-                    outbound,
-                    inbound: inbound && !entry.accepts_both,
-                },
+                Action::Protect { .. } => {
+                    FlowAction::Protect { outbound, inbound: inbound && !entry.accepts_both }
+                }
             },
             selector: entry.rule.selector.clone(),
         })
@@ -195,10 +181,8 @@ impl ActiveAccessList {
 }
 
 /// The policy that sends plaintext but accepts both plaintext and encrypted packets.
-const SEND_PLAINTEXT_ACCEPT_BOTH: FlowAction = FlowAction::Protect {
-    outbound: false,
-    inbound: false,
-};
+const SEND_PLAINTEXT_ACCEPT_BOTH: FlowAction =
+    FlowAction::Protect { outbound: false, inbound: false };
 
 /// Merges this member's access list (`ours`) with the list that peers may be using during a policy
 /// change (`other`). Returns:
@@ -212,10 +196,7 @@ fn merge_access_lists(ours: &[Rule], other: &[Rule]) -> (Vec<AccessListEntry>, V
     let mut entries = Vec::new();
     for rule in ours {
         let entry = |selector, other_encrypts| AccessListEntry {
-            rule: Rule {
-                selector,
-                action: rule.action,
-            },
+            rule: Rule { selector, action: rule.action },
             accepts_both: encrypts(rule) != other_encrypts,
         };
         let mut parts = Vec::new();
@@ -237,10 +218,7 @@ fn merge_access_lists(ours: &[Rule], other: &[Rule]) -> (Vec<AccessListEntry>, V
         // whole rule. The entry just before the catch-all is redundant if both have the same
         // effect. Keep removing such entries.
         if let Some(rest) = parts.pop() {
-            while parts
-                .last()
-                .is_some_and(|part| part.accepts_both == rest.accepts_both)
-            {
+            while parts.last().is_some_and(|part| part.accepts_both == rest.accepts_both) {
                 parts.pop();
             }
             parts.push(rest);
@@ -262,10 +240,7 @@ fn merge_access_lists(ours: &[Rule], other: &[Rule]) -> (Vec<AccessListEntry>, V
 fn build_return_traffic_rules(rules: &[Rule]) -> Vec<Rule> {
     rules
         .iter()
-        .map(|rule| Rule {
-            selector: rule.selector.reversed(),
-            action: rule.action,
-        })
+        .map(|rule| Rule { selector: rule.selector.reversed(), action: rule.action })
         .filter(|mirrored| !rules.iter().any(|rule| rule.selector == mirrored.selector))
         .collect()
 }

@@ -30,18 +30,11 @@ pub(super) fn supported_proposals() -> Vec<Proposal> {
         pair_keys(),
         Transform::new_sequence_numbers(SequenceNumbersId::UNSPECIFIED_32),
     ];
-    let mut rekey = vec![
-        aes_256,
-        aes_128,
-        Transform::new_key_wrap(KeyWrapId::KW_5649_256),
-    ];
+    let mut rekey = vec![aes_256, aes_128, Transform::new_key_wrap(KeyWrapId::KW_5649_256)];
     rekey.extend(SignatureAlgorithm::ALL.iter().map(|algorithm| {
         Transform::new_rekey_signature_authentication(algorithm.algorithm_identifier())
     }));
-    vec![
-        Proposal::new(1, ProtocolId::ESP, esp),
-        Proposal::new(1, ProtocolId::GIKE_UPDATE, rekey),
-    ]
+    vec![Proposal::new(1, ProtocolId::ESP, esp), Proposal::new(1, ProtocolId::GIKE_UPDATE, rekey)]
 }
 
 fn pair_keys() -> Transform {

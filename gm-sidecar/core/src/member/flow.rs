@@ -83,10 +83,8 @@ impl fmt::Display for Selector {
             Family::V4 => "IPv4",
             Family::V6 => "IPv6",
         };
-        let (source, destination) = (
-            self.source.display_string(),
-            self.destination.display_string(),
-        );
+        let (source, destination) =
+            (self.source.display_string(), self.destination.display_string());
         if self.is_between_members() {
             write!(formatter, "{family} between members")?;
         } else {
@@ -95,10 +93,9 @@ impl fmt::Display for Selector {
         if let Some(protocol) = self.protocol {
             write!(formatter, " protocol {protocol}")?;
         }
-        for (name, ports) in [
-            ("source", &self.source_ports),
-            ("destination", &self.destination_ports),
-        ] {
+        for (name, ports) in
+            [("source", &self.source_ports), ("destination", &self.destination_ports)]
+        {
             if *ports != ANY_PORT {
                 write!(formatter, " {name} ports {}-{}", ports.start(), ports.end())?;
             }
@@ -114,38 +111,24 @@ mod tests {
     use super::*;
 
     fn range(first: &str, last: &str) -> AddressRange {
-        AddressRange::new(
-            first.parse().expect("address"),
-            last.parse().expect("address"),
-        )
-        .expect("ordered")
+        AddressRange::new(first.parse().expect("address"), last.parse().expect("address"))
+            .expect("ordered")
     }
 
     #[test]
     fn a_range_splits_into_the_fewest_networks() {
-        let networks: Vec<String> = range("10.0.0.1", "10.0.0.6")
-            .cidr_prefixes()
-            .iter()
-            .map(ToString::to_string)
-            .collect();
-        assert_eq!(
-            networks,
-            ["10.0.0.1/32", "10.0.0.2/31", "10.0.0.4/31", "10.0.0.6/32"]
-        );
+        let networks: Vec<String> =
+            range("10.0.0.1", "10.0.0.6").cidr_prefixes().iter().map(ToString::to_string).collect();
+        assert_eq!(networks, ["10.0.0.1/32", "10.0.0.2/31", "10.0.0.4/31", "10.0.0.6/32"]);
         assert_eq!(Family::V6.address_range().cidr_prefixes().len(), 1);
     }
 
     #[test]
     fn families_and_order_are_checked() {
-        let (v4, v6): (IpAddr, IpAddr) = (
-            "10.0.0.1".parse().expect("address"),
-            "::1".parse().expect("address"),
-        );
+        let (v4, v6): (IpAddr, IpAddr) =
+            ("10.0.0.1".parse().expect("address"), "::1".parse().expect("address"));
         assert_eq!(AddressRange::new(v4, v6), None);
-        assert_eq!(
-            AddressRange::new("10.0.0.2".parse().expect("address"), v4),
-            None
-        );
+        assert_eq!(AddressRange::new("10.0.0.2".parse().expect("address"), v4), None);
         assert!(!Family::V4.address_range().contains(v6));
         assert!(range("10.0.0.0", "224.0.0.0").overlaps_multicast());
         assert!(!range("10.0.0.0", "223.255.255.255").overlaps_multicast());

@@ -114,18 +114,13 @@ impl GroupMember {
         now: Instant,
         entropy: &mut dyn Entropy,
     ) -> ReconfigureOutcome {
-        let open = !self
-            .memberships
-            .iter()
-            .any(|it| it.is_failing_closed(self.failure_mode));
+        let open = !self.memberships.iter().any(|it| it.is_failing_closed(self.failure_mode));
         let order: Vec<u32> = self.memberships.iter().map(Membership::group_id).collect();
         let mut result = ReconfigureOutcome::default();
         let mut old = std::mem::take(&mut self.memberships);
         for settings in groups {
             let group_id = settings.group_id;
-            let known = old
-                .iter()
-                .position(|membership| membership.group_id() == group_id);
+            let known = old.iter().position(|membership| membership.group_id() == group_id);
             let membership = match known.map(|index| old.remove(index)) {
                 Some(mut membership) => {
                     if membership.reconfigure(now, settings, entropy) {
@@ -144,8 +139,7 @@ impl GroupMember {
         }
         for mut membership in old {
             membership.leave(now, entropy);
-            self.leave_messages
-                .extend(std::iter::from_fn(|| membership.poll_transmit()));
+            self.leave_messages.extend(std::iter::from_fn(|| membership.poll_transmit()));
             result.removed.push(membership.group_id());
         }
         let reordered = !self.memberships.iter().map(Membership::group_id).eq(order);
@@ -175,10 +169,7 @@ impl GroupMember {
 
     /// Returns the next deadline for [`GroupMember::handle_timeout`] and the timer's name.
     pub fn poll_timeout(&self) -> Option<(Instant, &'static str)> {
-        self.memberships
-            .iter()
-            .filter_map(Membership::poll_timeout)
-            .min_by_key(|(at, _)| *at)
+        self.memberships.iter().filter_map(Membership::poll_timeout).min_by_key(|(at, _)| *at)
     }
 
     /// Handles a datagram received at `local` from `remote`. On port 4500, `datagram` includes the
@@ -237,11 +228,7 @@ impl GroupMember {
         destination: IpAddr,
         entropy: &mut dyn Entropy,
     ) {
-        if self
-            .memberships
-            .iter()
-            .any(|membership| membership.is_known_spi(spi))
-        {
+        if self.memberships.iter().any(|membership| membership.is_known_spi(spi)) {
             // The sender still uses a key that this member has removed. The sender may have missed
             // a rekey. It may also have a slow clock, copied from the key servers during a recent
             // registration. Send a time query, so that the key servers can detect whether their
@@ -315,11 +302,9 @@ impl GroupMember {
     }
 
     pub fn poll_transmit(&mut self) -> Option<Transmit> {
-        self.leave_messages.pop_front().or_else(|| {
-            self.memberships
-                .iter_mut()
-                .find_map(Membership::poll_transmit)
-        })
+        self.leave_messages
+            .pop_front()
+            .or_else(|| self.memberships.iter_mut().find_map(Membership::poll_transmit))
     }
 
     pub fn poll_event(&mut self) -> Option<MemberEvent> {
@@ -382,24 +367,15 @@ impl GroupMember {
         let groups = Vec::from_iter(open.flat_map(Membership::kernel_policy_entries));
         let mut probes = Vec::new();
         if local.clone().any(|it| it.selector.matches_probe_ports()) {
-            probes.extend(
-                groups
-                    .iter()
-                    .filter_map(KernelPolicyEntry::narrow_to_probes),
-            );
+            probes.extend(groups.iter().filter_map(KernelPolicyEntry::narrow_to_probes));
         }
         let entries = probes.into_iter().chain(local).chain(groups);
         TrafficPlan {
             closed: self.is_failing_closed(),
             exposed: self.is_failing_open(),
             allow_plaintext: self.allow_plaintext.clone(),
-            entries: entries
-                .filter(|it| self.is_selector_enabled(&it.selector))
-                .collect(),
-            inbound_only: received
-                .filter(|it| self.is_selector_enabled(it))
-                .cloned()
-                .collect(),
+            entries: entries.filter(|it| self.is_selector_enabled(&it.selector)).collect(),
+            inbound_only: received.filter(|it| self.is_selector_enabled(it)).cloned().collect(),
         }
     }
 
@@ -414,24 +390,17 @@ impl GroupMember {
                 rules.retain(|rule| self.is_selector_enabled(&rule.selector));
             }
             plane.groups.push(policy);
-            plane
-                .associations
-                .extend(membership.keys.build_security_associations(group));
+            plane.associations.extend(membership.keys.build_security_associations(group));
             if membership.is_link() {
                 continue;
             }
             let numbers = membership.keys.pair_associations().into_iter();
-            plane
-                .pair_associations
-                .extend(numbers.map(|it| (group, it)));
+            plane.pair_associations.extend(numbers.map(|it| (group, it)));
         }
         plane
     }
 
     pub fn status(&self, now: Instant) -> Vec<GroupReport> {
-        self.memberships
-            .iter()
-            .map(|membership| membership.status(now))
-            .collect()
+        self.memberships.iter().map(|membership| membership.status(now)).collect()
     }
 }

@@ -52,13 +52,7 @@ impl PresetFlow {
         local_ports: RangeInclusive<u16>,
         remote_ports: RangeInclusive<u16>,
     ) -> Self {
-        Self {
-            preset,
-            name,
-            protocol,
-            local_ports,
-            remote_ports,
-        }
+        Self { preset, name, protocol, local_ports, remote_ports }
     }
 
     /// Returns the flow that has this IP protocol and server port.
@@ -68,9 +62,7 @@ impl PresetFlow {
 
     /// Returns the flows that the host starts.
     fn requests() -> impl Iterator<Item = &'static Self> {
-        FLOWS
-            .iter()
-            .filter(|it| it.remote_ports != ANY_PORT || it.local_ports == ANY_PORT)
+        FLOWS.iter().filter(|it| it.remote_ports != ANY_PORT || it.local_ports == ANY_PORT)
     }
 
     fn to_selector(&self, local: IpNet, remote: AddressRange) -> Selector {
@@ -111,9 +103,7 @@ impl TrafficPlan {
                 RoutingProtocols => {
                     routing.extend(flow.on_link(LINK_LOCAL_V6, LINK_LOCAL_V6));
                     routing.extend(
-                        uplinks
-                            .iter()
-                            .flat_map(|it| flow.on_link(it.addr().into(), it.trunc())),
+                        uplinks.iter().flat_map(|it| flow.on_link(it.addr().into(), it.trunc())),
                     );
                 }
                 NetworkTime => self.allow_plaintext.extend(uplinks.iter().map(|it| {
@@ -128,9 +118,7 @@ impl TrafficPlan {
         // Each entry costs every packet a rule, so omit those that change nothing.
         routing.retain(|flow| {
             self.protected_selectors().any(|it| {
-                it.intersection(flow)
-                    .or_else(|| it.intersection(&flow.reversed()))
-                    .is_some()
+                it.intersection(flow).or_else(|| it.intersection(&flow.reversed())).is_some()
             })
         });
         let entries = routing.into_iter().map(|selector| KernelPolicyEntry {
@@ -176,10 +164,7 @@ mod tests {
         let mut plan = TrafficPlan::default();
         plan.entries.push(KernelPolicyEntry {
             origin: RuleOrigin::Group(1),
-            treatment: FlowAction::Protect {
-                outbound: true,
-                inbound: true,
-            },
+            treatment: FlowAction::Protect { outbound: true, inbound: true },
             selector: Selector::from_address_ranges(all, all),
         });
         plan.add_presets(
@@ -187,47 +172,19 @@ mod tests {
             &["10.9.0.2/24".parse().expect("valid")],
         );
         for (packet, before_registration, afterwards) in [
-            (
-                packet("10.9.0.2", "10.9.0.1", TCP, (40_000, 179)),
-                true,
-                true,
-            ),
+            (packet("10.9.0.2", "10.9.0.1", TCP, (40_000, 179)), true, true),
             (packet("10.9.0.2", "10.9.0.1", TCP, (179, 2000)), true, true),
             (packet("10.9.0.2", "224.0.0.5", 89, (0, 0)), true, true),
-            (
-                packet("10.9.0.2", "10.2.0.1", UDP, (40_000, 123)),
-                true,
-                false,
-            ),
-            (
-                packet("10.9.0.2", "10.2.0.1", TCP, (40_000, 179)),
-                false,
-                false,
-            ),
-            (
-                packet("10.9.0.2", "10.9.0.1", TCP, (5432, 179)),
-                false,
-                false,
-            ),
-            (
-                packet("10.1.0.9", "10.9.0.1", TCP, (40_000, 179)),
-                false,
-                false,
-            ),
-            (
-                packet("10.1.0.9", "10.2.0.1", UDP, (40_000, 123)),
-                false,
-                false,
-            ),
+            (packet("10.9.0.2", "10.2.0.1", UDP, (40_000, 123)), true, false),
+            (packet("10.9.0.2", "10.2.0.1", TCP, (40_000, 179)), false, false),
+            (packet("10.9.0.2", "10.9.0.1", TCP, (5432, 179)), false, false),
+            (packet("10.1.0.9", "10.9.0.1", TCP, (40_000, 179)), false, false),
+            (packet("10.1.0.9", "10.2.0.1", UDP, (40_000, 123)), false, false),
         ] {
             let is_allowed = plan.allow_plaintext.iter().any(|it| it.covers(&packet));
             let rule = plan.outbound_rules().find(|(_, it)| it.covers(&packet));
             let is_plaintext = rule.is_none_or(|(encrypts, _)| !encrypts);
-            assert_eq!(
-                (is_allowed, is_plaintext),
-                (before_registration, afterwards),
-                "{packet:?}"
-            );
+            assert_eq!((is_allowed, is_plaintext), (before_registration, afterwards), "{packet:?}");
         }
     }
 }

@@ -27,11 +27,7 @@ pub struct BackOff {
 impl BackOff {
     /// Creates a backoff whose nominal delay grows from `initial` to `max`.
     pub fn new(initial: Duration, max: Duration) -> Self {
-        Self {
-            initial,
-            max,
-            next: initial,
-        }
+        Self { initial, max, next: initial }
     }
 
     /// Returns the next jittered delay and doubles the nominal delay.
@@ -58,9 +54,7 @@ mod tests {
         let mut low = BackOff::new(Duration::from_secs(1), Duration::from_secs(3));
         let mut high = low.clone();
         let waits = |back_off: &mut BackOff, fill| -> Vec<u128> {
-            (0..4)
-                .map(|_| back_off.next_delay(&mut constant_entropy(fill)).as_millis())
-                .collect()
+            (0..4).map(|_| back_off.next_delay(&mut constant_entropy(fill)).as_millis()).collect()
         };
         assert_eq!(waits(&mut low, 0x00), [500, 1000, 1500, 1500]);
         assert_eq!(waits(&mut high, 0xff), [1500, 3000, 4500, 4500]);
@@ -71,10 +65,7 @@ mod tests {
     #[test]
     fn a_delay_lies_between_zero_and_its_limit() {
         let limit = Duration::from_secs(10);
-        assert_eq!(
-            random_delay(limit, &mut constant_entropy(0)),
-            Duration::ZERO
-        );
+        assert_eq!(random_delay(limit, &mut constant_entropy(0)), Duration::ZERO);
         assert_eq!(random_delay(limit, &mut constant_entropy(0xff)), limit);
     }
 }

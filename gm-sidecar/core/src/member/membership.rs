@@ -123,17 +123,13 @@ impl RegistrationInfo {
     /// Returns the `(local, remote)` addresses for messages without an IKE SA: to the key server of
     /// this registration, and then to the others of the same IP version.
     fn paths(&self, all: &[SocketAddr]) -> Vec<(SocketAddr, SocketAddr)> {
-        let others = all
-            .iter()
-            .filter(|it| **it != self.key_server && it.is_ipv4() == self.local.is_ipv4());
+        let others =
+            all.iter().filter(|it| **it != self.key_server && it.is_ipv4() == self.local.is_ipv4());
         let path = |server: &SocketAddr| match self.local.port() {
             NAT_TRAVERSAL_PORT => (self.local, (server.ip(), NAT_TRAVERSAL_PORT).into()),
             _ => (self.local, *server),
         };
-        std::iter::once(&self.key_server)
-            .chain(others)
-            .map(path)
-            .collect()
+        std::iter::once(&self.key_server).chain(others).map(path).collect()
     }
 }
 
@@ -235,11 +231,9 @@ impl Membership {
             self.refresh_keys_and_rules(now);
         }
         self.check_key_expiry(now, entropy);
-        self.transmits
-            .extend(self.keep_alive.poll(now, &self.settings.key_servers));
+        self.transmits.extend(self.keep_alive.poll(now, &self.settings.key_servers));
         self.send_liveness_check(now, entropy);
-        self.transmits
-            .extend(self.clock.retry_query(now, &self.rekey_sa, entropy));
+        self.transmits.extend(self.clock.retry_query(now, &self.rekey_sa, entropy));
         self.send_registration_check(now, entropy);
         self.changed |= self.keys.finish_waiting(now);
         if !self.is_registering() {
@@ -261,16 +255,11 @@ impl Membership {
         let always = [
             session.and_then(|session| session.initiator.poll_timeout()),
             named(session.and_then(|session| session.next_probe), "liveness"),
-            self.rekey_sa
-                .receiver()
-                .and_then(RekeyReceiver::poll_timeout),
+            self.rekey_sa.receiver().and_then(RekeyReceiver::poll_timeout),
             named(self.keep_alive.due(), "keep-alive"),
             named(self.clock.query_deadline(), "pseudotime query"),
             named(self.registration_check.due(), "registration check"),
-            named(
-                self.keys.awaited_activation(),
-                "activation of the first keys",
-            ),
+            named(self.keys.awaited_activation(), "activation of the first keys"),
             named(self.keys.next_expiry(), "end of a traffic key"),
             named(self.list.due, "change of the access list"),
         ];
@@ -295,10 +284,7 @@ impl Membership {
     /// Returns the next event for logs and metrics.
     pub fn poll_event(&mut self) -> Option<MemberEvent> {
         let kind = self.events.pop()?;
-        Some(MemberEvent {
-            group_id: self.settings.group_id,
-            kind,
-        })
+        Some(MemberEvent { group_id: self.settings.group_id, kind })
     }
 
     /// Returns whether keys or policy changed since the last call.
@@ -330,10 +316,7 @@ impl Membership {
     /// key server.
     pub fn leave(&mut self, now: Instant, entropy: &mut dyn Entropy) -> bool {
         let group = self.group_identification();
-        let ike_sa = self
-            .session
-            .as_mut()
-            .and_then(Session::gikev2_initiator_mut);
+        let ike_sa = self.session.as_mut().and_then(Session::gikev2_initiator_mut);
         let sent = ike_sa.is_some_and(|ike_sa| ike_sa.leave_group(now, &group, false, entropy));
         self.process_initiator_output(now, entropy);
         sent
@@ -341,9 +324,7 @@ impl Membership {
 
     /// Returns the multicast address and port for rekeys, or `None` if rekeys are unicast.
     pub fn rekey_multicast_address(&self) -> Option<SocketAddr> {
-        self.rekey_sa
-            .multicast_address()
-            .filter(|_| !self.is_link())
+        self.rekey_sa.multicast_address().filter(|_| !self.is_link())
     }
 
     /// Returns the group's policy in the form that the data plane uses.
@@ -366,8 +347,7 @@ impl Membership {
         let direction = self.settings.direction;
         let encrypts = self.policy.effective_direction(direction) == data_plane::Direction::Both;
         let rejects_plaintext = self.policy.rejects_plaintext(direction);
-        self.list
-            .kernel_policy_entries(self.group_id(), encrypts, rejects_plaintext)
+        self.list.kernel_policy_entries(self.group_id(), encrypts, rejects_plaintext)
     }
 
     fn mark_excluded(&mut self) {
@@ -389,8 +369,7 @@ impl Membership {
             return;
         }
         self.retries.wait(at, reason);
-        self.events
-            .push(MemberEventKind::RegistrationDue { reason, delay });
+        self.events.push(MemberEventKind::RegistrationDue { reason, delay });
     }
 
     /// Removes expired keys and updates the active access list after a change.

@@ -46,10 +46,8 @@ impl GroupPolicy {
     /// The new policy keeps the SA numbers that this member assigned, because those numbers link
     /// the installed keys to their rules. Nothing else is copied from `self`.
     pub(super) fn rebuild_from_gsa(&self, gsa: &GroupSecurityAssociation) -> Self {
-        let mut policy = Self {
-            implicit_associations: self.implicit_associations.clone(),
-            ..Self::default()
-        };
+        let mut policy =
+            Self { implicit_associations: self.implicit_associations.clone(), ..Self::default() };
         policy.merge_gsa(gsa);
         policy
     }
@@ -139,10 +137,7 @@ impl GroupPolicy {
     ) -> Vec<(u16, &'a DataSaPolicy)> {
         let number = |policy: &DataSaPolicy| {
             let selectors = (policy.source, policy.destination);
-            let index = self
-                .implicit_associations
-                .iter()
-                .position(|known| *known == selectors);
+            let index = self.implicit_associations.iter().position(|known| *known == selectors);
             u16::try_from(index.unwrap_or(usize::MAX)).unwrap_or(u16::MAX)
         };
         gsa.data_sa_policies()
@@ -165,12 +160,9 @@ impl GroupPolicy {
             let ports = |ports| if has_ports { ports } else { PortRange::ANY };
             let side = |side: TrafficSelector| (side.addresses, ports(side.ports));
             let selector = build_selector(protocol, side(policy.source), side(policy.destination));
-            let rule = selector.map(|selector| Rule {
-                selector,
-                action: Action::Protect { association },
-            });
-            self.rules
-                .extend(rule.filter(|rule| !self.rules.contains(rule)));
+            let rule =
+                selector.map(|selector| Rule { selector, action: Action::Protect { association } });
+            self.rules.extend(rule.filter(|rule| !self.rules.contains(rule)));
         }
     }
 
@@ -273,11 +265,7 @@ fn build_selector(
     (destination, destination_ports): (AddressRange, PortRange),
 ) -> Option<Selector> {
     let ports = |range: PortRange| {
-        if range.start <= range.end {
-            range.start..=range.end
-        } else {
-            ANY_PORT
-        }
+        if range.start <= range.end { range.start..=range.end } else { ANY_PORT }
     };
     if source.is_ipv4() != destination.is_ipv4() {
         return None;

@@ -74,10 +74,7 @@ impl PseudotimeEstimate {
     /// Sets the estimate to the pseudotime received in a registration.
     pub(super) fn set(&mut self, now: Instant, milliseconds: u64) {
         self.last_skew_ms = 0;
-        self.current = Some(Pseudotime {
-            at: now,
-            milliseconds,
-        });
+        self.current = Some(Pseudotime { at: now, milliseconds });
     }
 
     /// Moves the local pseudotime forward to a rekey's timestamp if the timestamp is later. Returns
@@ -170,11 +167,7 @@ mod tests {
             for sample in samples {
                 estimate.correct_clock_drift(now, now, sample);
             }
-            assert_eq!(
-                estimate.get().map(|it| it.milliseconds),
-                Some(expected),
-                "{samples:?}"
-            );
+            assert_eq!(estimate.get().map(|it| it.milliseconds), Some(expected), "{samples:?}");
         }
     }
 
@@ -189,10 +182,7 @@ mod tests {
         assert_eq!(estimate.advance_to_timestamp(start, 5_000), Duration::ZERO);
         let later = start + Duration::from_secs(10);
         // The estimate has reached 15,000 ms.
-        assert_eq!(
-            estimate.advance_to_timestamp(later, 12_000),
-            Duration::from_secs(3)
-        );
+        assert_eq!(estimate.advance_to_timestamp(later, 12_000), Duration::from_secs(3));
         assert_eq!(estimate_at(&estimate, later), Some(15_000));
         assert_eq!(estimate.advance_to_timestamp(later, 15_500), Duration::ZERO);
         assert_eq!(estimate_at(&estimate, later), Some(15_500));
@@ -213,15 +203,9 @@ mod tests {
         let by = Duration::from_millis(2_850);
         assert_eq!(late, Some(ClockCorrection::Earlier(by)));
         assert_eq!(estimate_at(&estimate, after(200)), Some(18_050));
-        assert_eq!(
-            estimate.apply_time_response(after(200), after(1_201), 10_000),
-            None
-        );
+        assert_eq!(estimate.apply_time_response(after(200), after(1_201), 10_000), None);
         // An error within half the round-trip time needs no correction.
-        assert_eq!(
-            estimate.apply_time_response(after(200), after(400), 18_100),
-            None
-        );
+        assert_eq!(estimate.apply_time_response(after(200), after(400), 18_100), None);
         assert_eq!(estimate_at(&estimate, after(200)), Some(18_050));
     }
 }

@@ -21,9 +21,7 @@ pub(super) fn build_rules(scope: &Scope, announced: &[Rule]) -> Vec<Rule> {
         if family != Family::from_address(remote.addr()) {
             continue;
         }
-        let without_keys = Action::Protect {
-            association: NO_ASSOCIATION,
-        };
+        let without_keys = Action::Protect { association: NO_ASSOCIATION };
         let action = (announced.iter())
             .find(|rule| rule.action != Action::Clear && rule.selector.family() == family)
             .map_or(without_keys, |rule| rule.action);

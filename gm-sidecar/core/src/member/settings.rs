@@ -117,10 +117,7 @@ impl GroupSettings {
     pub(super) fn proposal_names(&self) -> Vec<String> {
         match self.protocol {
             Protocol::GIkev2 => self.proposals.iter().map(ToString::to_string).collect(),
-            Protocol::Gdoi(_) => gdoi::phase1::Proposal::ALL
-                .iter()
-                .map(proposal_name)
-                .collect(),
+            Protocol::Gdoi(_) => gdoi::phase1::Proposal::ALL.iter().map(proposal_name).collect(),
         }
     }
 

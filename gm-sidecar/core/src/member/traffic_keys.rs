@@ -96,10 +96,7 @@ impl TrafficKeys {
 
     /// Returns the keys with their deadlines, in the reverse order of [`Self::keys`].
     fn scheduled(&self) -> impl Iterator<Item = (&TrafficKey, Deadlines)> {
-        self.chains
-            .values()
-            .rev()
-            .flat_map(|it| it.schedule(self.deactivation_delay))
+        self.chains.values().rev().flat_map(|it| it.schedule(self.deactivation_delay))
     }
 
     pub(super) fn contains(&self, spi: Spi) -> bool {
@@ -107,8 +104,7 @@ impl TrafficKeys {
     }
 
     pub(super) fn has_spi_conflict(&self, new: &TrafficKey) -> bool {
-        self.get(new.spi)
-            .is_some_and(|key| key.secret != new.secret)
+        self.get(new.spi).is_some_and(|key| key.secret != new.secret)
     }
 
     /// Returns whether a received key has already expired here, and has an active successor.
@@ -116,9 +112,7 @@ impl TrafficKeys {
         old.times.announced.replaceable
             && self.expired_spis.contains(&old.fingerprint())
             && !self.contains(old.spi)
-            && self
-                .scheduled()
-                .any(|(key, it)| key.chain == old.chain && it.is_sending(now))
+            && self.scheduled().any(|(key, it)| key.chain == old.chain && it.is_sending(now))
     }
 
     /// Returns whether an active or staged key is neither `listed` nor about to be deleted.
@@ -131,10 +125,8 @@ impl TrafficKeys {
     /// Prevents sending with staged keys that a rekey no longer lists. Affects only SAs for which
     /// the rekey lists another key.
     pub(super) fn retire_staged_keys_not_in(&mut self, listed: &[Spi], now: Instant) {
-        let chains = self
-            .chains
-            .values_mut()
-            .filter(|it| it.iter().any(|key| listed.contains(&key.spi)));
+        let chains =
+            self.chains.values_mut().filter(|it| it.iter().any(|key| listed.contains(&key.spi)));
         for key in chains.flat_map(KeyChain::iter_mut) {
             if key.times.deleted.is_none() && key.times.start() > now && !listed.contains(&key.spi)
             {
@@ -248,28 +240,22 @@ impl TrafficKeys {
         switchover: Option<Instant>,
     ) {
         let grace = self.deactivation_delay.unwrap_or_default();
-        for key in self
-            .keys_mut()
-            .filter(|key| listed.iter().all(|it| it.spi != key.spi))
-        {
+        for key in self.keys_mut().filter(|key| listed.iter().all(|it| it.spi != key.spi)) {
             let successors = listed.iter().filter(|it| it.chain == key.chain);
             let end = successors.map(TrafficKey::activation).min().or(switchover);
             let start = key.times.start();
             if end.map_or(start > now, |end| end <= now.max(start)) {
                 key.times.retired = Some(now);
             }
-            key.times
-                .delete_by(end.map_or(now, |at| at.max(now)) + grace);
+            key.times.delete_by(end.map_or(now, |at| at.max(now)) + grace);
         }
     }
 
     /// Returns whether the key server that sent `listed` has stale state. That is the case if this
     /// member has deleted one of those keys, or has another key that expires after all of them.
     pub(super) fn is_newer_than(&self, listed: &[TrafficKey]) -> bool {
-        let is_deleted = |spi| {
-            self.get(spi)
-                .map_or(self.is_expired_spi(spi), |key| key.times.deleted.is_some())
-        };
+        let is_deleted =
+            |spi| self.get(spi).map_or(self.is_expired_spi(spi), |key| key.times.deleted.is_some());
         let last = listed.iter().map(|it| it.times.announced.expires).max();
         let outlives = |key: &TrafficKey| {
             !key.times.is_withdrawn()
@@ -288,10 +274,7 @@ impl TrafficKeys {
     }
 
     pub(super) fn apply_correction(&mut self, correction: ClockCorrection, now: Instant) {
-        for TrafficKey {
-            times, soft_expiry, ..
-        } in self.keys_mut()
-        {
+        for TrafficKey { times, soft_expiry, .. } in self.keys_mut() {
             let announced = [&mut times.announced.activates, &mut times.announced.expires];
             let others = [soft_expiry, &mut times.early_start, &mut times.deleted];
             for at in others.into_iter().flatten().chain(announced) {
@@ -301,9 +284,7 @@ impl TrafficKeys {
     }
 
     pub(super) fn pair_associations(&self) -> BTreeSet<u16> {
-        let keys = self
-            .keys()
-            .filter(|it| it.algorithm == Algorithm::Aes256GcmPairs);
+        let keys = self.keys().filter(|it| it.algorithm == Algorithm::Aes256GcmPairs);
         &self.pair_associations | &keys.map(|it| it.chain.0).collect()
     }
 
@@ -321,8 +302,7 @@ impl TrafficKeys {
         let expired = Vec::from_iter(expired.map(|(key, _)| key.fingerprint()));
         self.retain(|key| expired.iter().all(|(spi, _)| *spi != key.spi));
         self.expired_spis.extend(&expired);
-        self.expired_spis
-            .drain(..self.expired_spis.len().saturating_sub(MAX_EXPIRED_SPIS));
+        self.expired_spis.drain(..self.expired_spis.len().saturating_sub(MAX_EXPIRED_SPIS));
         self.could_send |= self.has_active_key(now);
         !expired.is_empty()
     }
@@ -362,10 +342,7 @@ impl TrafficKeys {
     /// Returns the time at which the member must re-register, because a chain is running out.
     pub(super) fn soft_expiry(&self) -> Option<Instant> {
         let of_last_key = |chain: &KeyChain| {
-            chain
-                .iter()
-                .max_by_key(|key| key.times.announced.expires)?
-                .soft_expiry
+            chain.iter().max_by_key(|key| key.times.announced.expires)?.soft_expiry
         };
         self.chains.values().filter_map(of_last_key).min()
     }
@@ -399,11 +376,7 @@ impl TrafficKeys {
             remaining_seconds: until(times.delete),
             ..TrafficKeyReport::default()
         };
-        Vec::from_iter(self.scheduled())
-            .into_iter()
-            .rev()
-            .map(status)
-            .collect()
+        Vec::from_iter(self.scheduled()).into_iter().rev().map(status).collect()
     }
 
     /// Builds the SAs for the data plane. Per-sender replay windows are disabled if the Sender-ID

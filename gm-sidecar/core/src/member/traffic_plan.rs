@@ -117,18 +117,11 @@ impl TrafficPlan {
 
     /// Returns whether switching to `next` could turn a currently encrypted flow into plaintext.
     pub fn may_downgrade_to_plaintext(&self, next: &Self) -> bool {
-        let no_longer_protected = |flow: &Selector| {
-            !next
-                .outbound_selectors(true)
-                .any(|other| other.covers(flow))
-        };
+        let no_longer_protected =
+            |flow: &Selector| !next.outbound_selectors(true).any(|other| other.covers(flow));
         let newly_exempt = |flow: &Selector| {
-            !self
-                .outbound_selectors(false)
-                .any(|other| other.covers(flow))
-                && self
-                    .outbound_selectors(true)
-                    .any(|other| other.intersection(flow).is_some())
+            !self.outbound_selectors(false).any(|other| other.covers(flow))
+                && self.outbound_selectors(true).any(|other| other.intersection(flow).is_some())
         };
         self.outbound_selectors(true).any(no_longer_protected)
             || next.outbound_selectors(false).any(newly_exempt)

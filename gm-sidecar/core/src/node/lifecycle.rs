@@ -86,9 +86,8 @@ impl ProcessLifecycle {
         };
         match self.mode {
             SupervisionState::Supervised | SupervisionState::Retired => {
-                self.mode = SupervisionState::Terminating {
-                    kill_at: now + TERMINATION_GRACE_PERIOD,
-                };
+                self.mode =
+                    SupervisionState::Terminating { kill_at: now + TERMINATION_GRACE_PERIOD };
                 StopAction::Terminate(pid)
             }
             SupervisionState::Terminating { kill_at } if now < kill_at => StopAction::Wait,
@@ -107,9 +106,7 @@ impl ProcessLifecycle {
 
     /// Records that the process was reaped or could not be spawned.
     pub fn handle_exit(&mut self, now: Instant) {
-        self.process = ProcessState::Exited {
-            restart_at: now + RESTART_BACKOFF,
-        };
+        self.process = ProcessState::Exited { restart_at: now + RESTART_BACKOFF };
     }
 
     /// Disables restarts. A running process keeps handling traffic until a new node agent replaces
@@ -152,10 +149,7 @@ mod tests {
         for pid in 8..11 {
             assert_eq!(member.poll_start(now), StartAction::Done);
             member.handle_exit(now);
-            assert_eq!(
-                member.poll_start(now),
-                StartAction::Backoff(RESTART_BACKOFF)
-            );
+            assert_eq!(member.poll_start(now), StartAction::Backoff(RESTART_BACKOFF));
             now += RESTART_BACKOFF;
             assert_eq!(member.poll_start(now), StartAction::Spawn);
             member.handle_spawn(pid);
@@ -176,18 +170,9 @@ mod tests {
     fn a_process_that_ignores_sigterm_is_killed_after_the_grace_period() {
         let (mut member, now) = running();
         assert_eq!(member.poll_stop(now), StopAction::Terminate(7));
-        assert_eq!(
-            member.poll_stop(now + TERMINATION_GRACE_PERIOD / 2),
-            StopAction::Wait
-        );
-        assert_eq!(
-            member.poll_stop(now + TERMINATION_GRACE_PERIOD),
-            StopAction::Kill(7)
-        );
-        assert_eq!(
-            member.poll_stop(now + TERMINATION_GRACE_PERIOD),
-            StopAction::Done
-        );
+        assert_eq!(member.poll_stop(now + TERMINATION_GRACE_PERIOD / 2), StopAction::Wait);
+        assert_eq!(member.poll_stop(now + TERMINATION_GRACE_PERIOD), StopAction::Kill(7));
+        assert_eq!(member.poll_stop(now + TERMINATION_GRACE_PERIOD), StopAction::Done);
     }
 
     #[test]
@@ -195,10 +180,7 @@ mod tests {
         let (mut member, now) = running();
         assert_eq!(member.poll_stop(now), StopAction::Terminate(7));
         member.handle_exit(now);
-        assert_eq!(
-            member.poll_stop(now + TERMINATION_GRACE_PERIOD),
-            StopAction::Done
-        );
+        assert_eq!(member.poll_stop(now + TERMINATION_GRACE_PERIOD), StopAction::Done);
     }
 
     #[test]

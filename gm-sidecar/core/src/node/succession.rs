@@ -49,10 +49,7 @@ mod tests {
         let (mut succession, start) = (Succession::default(), Instant::now());
         let at = |seconds| start + Duration::from_secs(seconds);
         succession.expect_replacement(start);
-        assert!(
-            !succession.should_drain(start),
-            "the previous agent restarts its members"
-        );
+        assert!(!succession.should_drain(start), "the previous agent restarts its members");
         succession.role = Role::InCharge;
         assert!(succession.should_drain(at(119)) && !succession.should_drain(at(120)));
         succession.expect_replacement(at(20));

@@ -118,10 +118,7 @@ impl Takeover {
             true => POLL_INTERVAL,
             false => RETRY_INTERVAL,
         };
-        (
-            std::mem::take(&mut self.actions),
-            (!is_done).then_some(delay),
-        )
+        (std::mem::take(&mut self.actions), (!is_done).then_some(delay))
     }
 
     /// If the new member fails, the old one continues, or the previous agent restarts it.
@@ -150,11 +147,7 @@ impl Takeover {
         } else if !node.has_previous_agent() {
             self.take_charge();
         } else if self.retry_at.is_none_or(|at| at <= now) {
-            match node
-                .sandboxes()
-                .into_iter()
-                .find(|id| has_working_member(node, id))
-            {
+            match node.sandboxes().into_iter().find(|id| has_working_member(node, id)) {
                 Some(id) => self.begin_check(node, id, now),
                 None => self.take_charge(),
             }
@@ -173,10 +166,8 @@ impl Takeover {
                 return false;
             };
             if now > *deadline {
-                self.actions.push(TakeoverAction::Report(
-                    id.clone(),
-                    Blocker::NoKeys(member.problem),
-                ));
+                self.actions
+                    .push(TakeoverAction::Report(id.clone(), Blocker::NoKeys(member.problem)));
             }
             true
         });
@@ -188,8 +179,7 @@ impl Takeover {
             self.next_scan = Some(now + RETRY_INTERVAL);
             let (served, unserved) = waiting.drain(..).partition(|id| node.is_served(id));
             *waiting = served;
-            self.actions
-                .extend(unserved.into_iter().map(TakeoverAction::Start));
+            self.actions.extend(unserved.into_iter().map(TakeoverAction::Start));
         }
         while self.check.is_none()
             && self.starting.len() < BATCH_SIZE
@@ -210,11 +200,7 @@ impl Takeover {
         match read_status(node, &id) {
             Ok(before) => {
                 self.actions.push(TakeoverAction::Reregister(id.clone()));
-                self.check = Some(Check {
-                    id,
-                    before,
-                    deadline: now + REGISTRATION_TIMEOUT,
-                });
+                self.check = Some(Check { id, before, deadline: now + REGISTRATION_TIMEOUT });
             }
             Err(blocker) => self.postpone(id, blocker, now),
         }
@@ -268,12 +254,7 @@ fn read_status(node: &impl Node, id: &str) -> Result<Report, Blocker> {
 ///
 /// An ordinary rekey can look the same. Short-lived keys always do, so they do not count.
 fn is_switching_all_keys(group: &GroupReport) -> bool {
-    let keys = |phase| {
-        group
-            .traffic_keys
-            .iter()
-            .filter(move |it| it.phase == phase)
-    };
+    let keys = |phase| group.traffic_keys.iter().filter(move |it| it.phase == phase);
     let switches_soon = |association| {
         keys(KeyPhase::Staged).any(|it| {
             it.association == association

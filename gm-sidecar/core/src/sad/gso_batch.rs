@@ -117,11 +117,8 @@ impl GsoBatch {
         if self.count == 0 {
             self.segment = length;
         }
-        self.closed |= length < self.segment
-            || self
-                .route
-                .as_ref()
-                .is_some_and(|route| route.fragment_outer);
+        self.closed |=
+            length < self.segment || self.route.as_ref().is_some_and(|route| route.fragment_outer);
         let start = self.length;
         self.length += length;
         self.count += 1;
@@ -205,9 +202,8 @@ impl GsoBatchPool {
     /// Asks [`Self::flush_uncorked`] to keep the most recent batch, if it has room for more.
     pub(super) fn cork_recent_batch(&mut self) {
         let batch = &self.batches[self.recent];
-        self.corked_at = batch
-            .can_append(batch.segment, self.limit)
-            .then_some(self.packets_since_flush);
+        self.corked_at =
+            batch.can_append(batch.segment, self.limit).then_some(self.packets_since_flush);
     }
 
     /// Sends and clears every non-empty GSO batch.

@@ -23,11 +23,7 @@ pub(super) struct IcmpRateLimiter {
 
 impl IcmpRateLimiter {
     pub(super) fn new() -> Self {
-        Self {
-            interval_start: None,
-            count: 0,
-            buffer: Box::new([0; icmp::MAX_ERROR_LEN]),
-        }
+        Self { interval_start: None, count: 0, buffer: Box::new([0; icmp::MAX_ERROR_LEN]) }
     }
 
     /// Sends a rate-limited ICMP "packet too big" error to the source of `packet`. `mtu` is the

@@ -105,8 +105,7 @@ impl Inbound {
         let keys = keys.map(|it| ((it.group, it.association, it.family), it.windows));
         let mut removed = std::mem::replace(&mut self.installed_keys, keys.collect());
         removed.retain(|(_, id)| !installed.contains_sa(*id));
-        self.removed_keys
-            .retain(|(_, id)| !installed.contains_sa(*id));
+        self.removed_keys.retain(|(_, id)| !installed.contains_sa(*id));
         let obsolete: Vec<_> = self
             .removed_keys
             .extract_if(.., |(sa, _)| removed.iter().any(|(other, _)| other == sa))
@@ -129,9 +128,7 @@ impl Inbound {
     /// batched because other threads write to the same counters.
     pub fn flush_counters(&mut self) {
         if let Some(pending) = self.pending_totals.take() {
-            pending
-                .counters
-                .add_received(pending.packets, pending.bytes);
+            pending.counters.add_received(pending.packets, pending.bytes);
         }
     }
 
@@ -168,12 +165,9 @@ impl Inbound {
                 offender: None,
             });
         };
-        self.decrypt_and_validate(installed, now, outer, &esp_header, packet)
-            .map_err(|reason| RejectedPacket {
-                reason,
-                spi: Some(esp_header.spi),
-                offender: self.offender.take(),
-            })
+        self.decrypt_and_validate(installed, now, outer, &esp_header, packet).map_err(|reason| {
+            RejectedPacket { reason, spi: Some(esp_header.spi), offender: self.offender.take() }
+        })
     }
 
     fn decrypt_and_validate(
@@ -192,10 +186,7 @@ impl Inbound {
             return Err(DropReason::WrongEncapsulation);
         }
         let (sender, counter) = sa.iv.decode_iv(esp_header.iv);
-        let (iv, sequence) = (
-            u64::from_be_bytes(esp_header.iv),
-            esp_header.sequence_number(),
-        );
+        let (iv, sequence) = (u64::from_be_bytes(esp_header.iv), esp_header.sequence_number());
         // Detect the sender's IV format, which the replay check depends on. A getvpn IV holds a
         // Sender-ID and a counter, and its low 32 bits equal the ESP sequence number. A Linux IV is
         // the sequence number XORed with a random value.
@@ -205,18 +196,14 @@ impl Inbound {
         }
         let window = sa.anti_replay.time_window;
         let pair = match sa.pairs.is_some() && !has_hello_key(sa, esp_header, packet) {
-            true => Some(
-                self.ciphers
-                    .get(installed, sa, outer.source)
-                    .ok_or(DropReason::NoPeerKey)?,
-            ),
+            true => {
+                Some(self.ciphers.get(installed, sa, outer.source).ok_or(DropReason::NoPeerKey)?)
+            }
             false => None,
         };
         let (aead, salt) = pair.map_or((&*sa.aead, sa.salt), |it| (&*it.aead, it.salt));
         let opened = open(aead, salt, esp_header, sa.family, window.is_some(), packet)?;
-        let inner = packet
-            .get_mut(opened.inner.clone())
-            .ok_or(DropReason::InnerMalformed)?;
+        let inner = packet.get_mut(opened.inner.clone()).ok_or(DropReason::InnerMalformed)?;
         let header = Header::parse(inner).map_err(|_| DropReason::InnerMalformed)?;
         if header.family != sa.family {
             return Err(DropReason::InnerMalformed);
@@ -237,9 +224,7 @@ impl Inbound {
         let mut untimely = None;
         if let Some(window) = window {
             let sent = opened.pseudotime.ok_or(DropReason::DelayHeader)?;
-            let ours = installed
-                .pseudotime(sa.group, now)
-                .ok_or(DropReason::NoPseudotime)?;
+            let ours = installed.pseudotime(sa.group, now).ok_or(DropReason::NoPseudotime)?;
             if !timestamp_header::is_within_time_window(sent, ours, window) {
                 untimely = Some(if sent < ours {
                     InboundDropReason::TooOld
@@ -255,10 +240,9 @@ impl Inbound {
                 // replay window must therefore not depend on the Sender-ID.
                 SequenceNumbering::Sequential => (SenderId(0).into(), sequence.into()),
                 SequenceNumbering::PerSender if has_counter => (sender.into(), counter),
-                SequenceNumbering::PerSender => (
-                    ReplayWindowKey::from_iv_prefix((iv >> 32) as u32),
-                    sequence.into(),
-                ),
+                SequenceNumbering::PerSender => {
+                    (ReplayWindowKey::from_iv_prefix((iv >> 32) as u32), sequence.into())
+                }
             };
             let stream = stream.with_traffic_class(header.traffic_class);
             let mut table = match pair {
@@ -318,9 +302,8 @@ impl Inbound {
         };
         let generation = installed.generation() + peers.revision();
         let kind = (sa.group, sa.association, sa.pairs.is_some());
-        let (known, cached) = self
-            .verdicts
-            .get_or_insert_with(generation, &flow, || (kind, check()));
+        let (known, cached) =
+            self.verdicts.get_or_insert_with(generation, &flow, || (kind, check()));
         let problem = if known == kind { cached } else { check() };
         problem.map_or(Ok(()), Err)
     }
@@ -331,15 +314,8 @@ impl Inbound {
 fn has_hello_key(sa: &InstalledSa, header: &EspHeader, packet: &[u8]) -> bool {
     let layout = sa.esp_layout();
     packet.len() == layout.esp_packet_length(hello_len(sa.family))
-        && open(
-            &*sa.aead,
-            sa.salt,
-            header,
-            sa.family,
-            layout.delay_header,
-            &mut packet.to_vec(),
-        )
-        .is_ok()
+        && open(&*sa.aead, sa.salt, header, sa.family, layout.delay_header, &mut packet.to_vec())
+            .is_ok()
 }
 
 /// Finds the SA for `spi`.
@@ -359,10 +335,8 @@ fn find_sa<'i>(
         [only] if only.family == family => Ok(only),
         [_] => Err(DropReason::UnknownSpi),
         several => {
-            let (source, destination) = (
-                address_to_u128(outer.source),
-                address_to_u128(outer.destination),
-            );
+            let (source, destination) =
+                (address_to_u128(outer.source), address_to_u128(outer.destination));
             let list = installed.access_list();
             let of_family = || several.iter().filter(|sa| sa.family == family);
             of_family()

@@ -38,11 +38,7 @@ pub enum InstallError {
     DuplicateSpi { spi: Spi, group: usize },
     /// A Sender-ID does not fit its IV field, or the field width is invalid.
     #[error("SA {spi}: Sender-ID {sender_id:?} does not fit into {bits} bits")]
-    SenderId {
-        spi: Spi,
-        sender_id: Option<SenderId>,
-        bits: u8,
-    },
+    SenderId { spi: Spi, sender_id: Option<SenderId>, bits: u8 },
     /// The number of groups exceeds the range of a `u16` index.
     #[error("too many groups: {0} (the maximum is 65535)")]
     TooManyGroups(usize),
@@ -89,16 +85,10 @@ impl InstalledSa {
         registry: &mut CounterRegistry,
         provider: &dyn AeadProvider,
     ) -> Result<Self, InstallError> {
-        let error = |sender_id| InstallError::SenderId {
-            spi: sa.spi,
-            sender_id,
-            bits: sa.sender_id_bits,
-        };
+        let error =
+            |sender_id| InstallError::SenderId { spi: sa.spi, sender_id, bits: sa.sender_id_bits };
         let iv = IvFormat::new(sa.sender_id_bits).ok_or_else(|| error(None))?;
-        if let Some(sender) = sa
-            .sender_ids
-            .iter()
-            .find(|sender| !iv.can_encode_sender_id(**sender))
+        if let Some(sender) = sa.sender_ids.iter().find(|sender| !iv.can_encode_sender_id(**sender))
         {
             return Err(error(Some(*sender)));
         }
@@ -129,12 +119,8 @@ impl InstalledSa {
         // the same queue.
         let count = senders.len() as u32;
         senders.sort_by_key(|(sender, _)| sender.0 % count);
-        let pairs = has_pair_keys.then(|| {
-            (
-                GroupSecret::new(&sa.key, group_id, sa.spi),
-                provider.pair_cipher_factory(),
-            )
-        });
+        let pairs = has_pair_keys
+            .then(|| (GroupSecret::new(&sa.key, group_id, sa.spi), provider.pair_cipher_factory()));
         let (aead, salt) = match &pairs {
             Some((secret, new_cipher)) => {
                 let key = secret.hello_key();
@@ -173,9 +159,7 @@ impl InstalledSa {
 
     /// Returns the SA's ESP packet layout.
     pub fn esp_layout(&self) -> EspLayout {
-        EspLayout {
-            delay_header: self.anti_replay.time_window.is_some(),
-        }
+        EspLayout { delay_header: self.anti_replay.time_window.is_some() }
     }
 
     /// Returns whether the SA can encrypt this many additional bytes without exceeding its volume
@@ -255,15 +239,8 @@ impl InstalledDataPlane {
         if u16::try_from(plane.groups.len()).is_err() {
             return Err(InstallError::TooManyGroups(plane.groups.len()));
         }
-        if let Some(sa) = plane
-            .associations
-            .iter()
-            .find(|sa| sa.group >= plane.groups.len())
-        {
-            return Err(InstallError::UnknownGroup {
-                spi: sa.spi,
-                group: sa.group,
-            });
+        if let Some(sa) = plane.associations.iter().find(|sa| sa.group >= plane.groups.len()) {
+            return Err(InstallError::UnknownGroup { spi: sa.spi, group: sa.group });
         }
         let mut by_spi = plane
             .associations
@@ -275,10 +252,7 @@ impl InstalledDataPlane {
             .array_windows()
             .find(|[left, right]| (left.spi, left.group) == (right.spi, right.group))
         {
-            return Err(InstallError::DuplicateSpi {
-                spi: sa.spi,
-                group: usize::from(sa.group),
-            });
+            return Err(InstallError::DuplicateSpi { spi: sa.spi, group: usize::from(sa.group) });
         }
         let mut sealing: Vec<_> = by_spi
             .iter()
@@ -287,10 +261,7 @@ impl InstalledDataPlane {
             .map(|(at, sa)| ((sa.group, sa.association, sa.family), at))
             .collect();
         sealing.sort_by_key(|&(key, at)| {
-            (
-                key,
-                std::cmp::Reverse(by_spi.get(at).map(|sa| sa.activate_at)),
-            )
+            (key, std::cmp::Reverse(by_spi.get(at).map(|sa| sa.activate_at)))
         });
         let inner_mtu = by_spi
             .iter()
@@ -343,35 +314,28 @@ impl InstalledDataPlane {
     pub fn lookup(&self, flow: &Flow) -> Verdict {
         match self.access_list.lookup(flow) {
             ours @ Verdict::Protect { .. } => ours,
-            ours => self
-                .lookup_in_previous_or_next_policy(flow)
-                .next()
-                .unwrap_or(ours),
+            ours => self.lookup_in_previous_or_next_policy(flow).next().unwrap_or(ours),
         }
     }
 
     /// Returns whether the previous or upcoming access list assigns `flow` to `sa`. During a policy
     /// change, a peer can switch lists slightly earlier or later than this member.
     pub fn is_allowed_during_policy_change(&self, flow: &Flow, sa: &InstalledSa) -> bool {
-        let expected = Verdict::Protect {
-            group: sa.group,
-            association: sa.association,
-        };
-        self.lookup_in_previous_or_next_policy(flow)
-            .any(|verdict| verdict == expected)
+        let expected = Verdict::Protect { group: sa.group, association: sa.association };
+        self.lookup_in_previous_or_next_policy(flow).any(|verdict| verdict == expected)
     }
 
     /// Looks up a flow in each access list that is being phased in or out. Returns only the
     /// verdicts that require encryption.
     fn lookup_in_previous_or_next_policy(&self, flow: &Flow) -> impl Iterator<Item = Verdict> {
-        self.transition_lists
-            .iter()
-            .filter_map(|&(group, ref list)| match list.lookup_in_group(flow, 0) {
+        self.transition_lists.iter().filter_map(|&(group, ref list)| {
+            match list.lookup_in_group(flow, 0) {
                 Verdict::Protect { association, .. } => {
                     Some(Verdict::Protect { group, association })
                 }
                 Verdict::Plaintext | Verdict::NoRule => None,
-            })
+            }
+        })
     }
 
     /// Returns all SAs, sorted by SPI.
@@ -401,23 +365,17 @@ impl InstalledDataPlane {
 
     /// Returns whether an SA with this ID is installed.
     pub(super) fn contains_sa(&self, sa_id: ReplaySaId) -> bool {
-        self.find_by_spi(sa_id.spi())
-            .iter()
-            .any(|sa| sa.windows == sa_id)
+        self.find_by_spi(sa_id.spi()).iter().any(|sa| sa.windows == sa_id)
     }
 
     /// Returns whether this member may send in the group at index `group`.
     pub fn may_send(&self, group: u16) -> bool {
-        self.groups
-            .get(usize::from(group))
-            .is_some_and(|group| group.direction == Direction::Both)
+        self.groups.get(usize::from(group)).is_some_and(|group| group.direction == Direction::Both)
     }
 
     /// Returns the ID of the group at index `group`.
     pub fn group_id(&self, group: u16) -> u32 {
-        self.groups
-            .get(usize::from(group))
-            .map_or(0, |group| group.group_id)
+        self.groups.get(usize::from(group)).map_or(0, |group| group.group_id)
     }
 
     /// Returns the group's pseudotime at `now`, in milliseconds.

@@ -84,9 +84,7 @@ struct SealContext<'a> {
 impl SealContext<'_> {
     /// Returns the inner MTU that corresponds to `outer_mtu`.
     fn inner_mtu_for(&self, outer_mtu: u16) -> usize {
-        self.sa
-            .esp_layout()
-            .max_inner_len(outer_mtu.into(), self.sa.family, self.sa.encapsulation)
+        self.sa.esp_layout().max_inner_len(outer_mtu.into(), self.sa.family, self.sa.encapsulation)
     }
 }
 
@@ -127,10 +125,7 @@ impl Outbound {
 
     /// Returns the number of packets and inner bytes sent since the last call.
     pub fn take_sent_totals(&mut self) -> (u64, u64) {
-        (
-            std::mem::take(&mut self.stats.sent_packets),
-            std::mem::take(&mut self.stats.sent_bytes),
-        )
+        (std::mem::take(&mut self.stats.sent_packets), std::mem::take(&mut self.stats.sent_bytes))
     }
 
     /// Records `mtu` as the outer path MTU to `destination`.
@@ -152,9 +147,7 @@ impl Outbound {
             Ok(packets) => OutboundOutcome::Sealed(packets),
             Err(DropReason::NoPolicy) if contains_link_control(read) => OutboundOutcome::Ignored,
             Err(reason) => {
-                self.stats
-                    .drops
-                    .add(reason, describe_drop(reason, read, now));
+                self.stats.drops.add(reason, describe_drop(reason, read, now));
                 OutboundOutcome::Dropped(reason)
             }
         }
@@ -162,8 +155,7 @@ impl Outbound {
 
     /// Sends all queued ESP packets.
     pub fn flush(&mut self, now: Instant, sink: &mut dyn PacketSink) {
-        self.batches
-            .flush(|batch| self.stats.send(batch, now, sink));
+        self.batches.flush(|batch| self.stats.send(batch, now, sink));
     }
 
     /// Like [`Self::flush`], but keeps the last segments of a maximum-size TCP packet.
@@ -172,8 +164,7 @@ impl Outbound {
     /// last segments can share a batch with the next packet. Returns whether segments were kept.
     /// The next flush of either kind sends them.
     pub fn flush_uncorked(&mut self, now: Instant, sink: &mut dyn PacketSink) -> bool {
-        self.batches
-            .flush_uncorked(|batch| self.stats.send(batch, now, sink))
+        self.batches.flush_uncorked(|batch| self.stats.send(batch, now, sink))
     }
 
     fn seal_tun_packet(
@@ -186,10 +177,7 @@ impl Outbound {
         let malformed = DropReason::OutboundMalformed;
         let offset = virtio::packet_offset(read);
         let (head, packet) = read.split_at_mut_checked(offset).ok_or(malformed)?;
-        let mut virtio = head
-            .first_chunk()
-            .and_then(VirtioHeader::parse)
-            .ok_or(malformed)?;
+        let mut virtio = head.first_chunk().and_then(VirtioHeader::parse).ok_or(malformed)?;
         let link_header_len = (offset - virtio::HEADER_LEN) as u16;
         virtio.checksum_start = virtio.checksum_start.saturating_sub(link_header_len);
         let header = Header::parse(packet).map_err(|_| malformed)?;
@@ -234,9 +222,7 @@ impl Outbound {
         // exceed the path MTU.
         let mut datagram = std::mem::take(&mut self.datagram);
         let sealed = (0..segments.segment_count()).try_fold(0, |sum, index| {
-            let datagram = datagram
-                .get_mut(..segments.segment_length(index))
-                .ok_or(malformed)?;
+            let datagram = datagram.get_mut(..segments.segment_length(index)).ok_or(malformed)?;
             segments.write_segment(index, datagram);
             let header = Header::parse(datagram).map_err(|_| malformed)?;
             Ok(sum + self.seal_non_gso_packet(&context, now, datagram, &header, sink)?)
@@ -291,10 +277,7 @@ impl Outbound {
             let verdict = installed.lookup(&flow);
             let overrides =
                 |(group, association)| verdict != Verdict::Protect { group, association };
-            (
-                verdict,
-                pair_rules().next().filter(|_| pair_rules().any(overrides)),
-            )
+            (verdict, pair_rules().next().filter(|_| pair_rules().any(overrides)))
         };
         let has_switched =
             |it: &(u16, u16)| installed.sends_with_pair_keys(*it, header.family, now);
@@ -306,9 +289,7 @@ impl Outbound {
         let (group, association) = match verdict {
             Verdict::Protect { group, association } => pair_rule
                 .and_then(|it| {
-                    Some(it)
-                        .filter(has_switched)
-                        .or_else(|| pair_rules().find(has_switched))
+                    Some(it).filter(has_switched).or_else(|| pair_rules().find(has_switched))
                 })
                 .unwrap_or((group, association)),
             Verdict::Plaintext => return Err(DropReason::PolicyPlaintext),
@@ -320,9 +301,8 @@ impl Outbound {
         let sa = installed
             .outbound_sa(group, association, header.family, now)
             .ok_or(DropReason::NoSecurityAssociation)?;
-        let (sender, counter) = sa
-            .sender_for_queue(self.queue)
-            .ok_or(DropReason::NoSecurityAssociation)?;
+        let (sender, counter) =
+            sa.sender_for_queue(self.queue).ok_or(DropReason::NoSecurityAssociation)?;
         if !sa.fits_volume_limit(header.total_length) {
             return Err(DropReason::VolumeExhausted);
         }
@@ -334,11 +314,7 @@ impl Outbound {
             (&*sa.aead, sa.salt)
         };
         let pseudotime = match sa.anti_replay.time_window {
-            Some(_) => Some(
-                installed
-                    .pseudotime(group, now)
-                    .ok_or(DropReason::NoPseudotime)?,
-            ),
+            Some(_) => Some(installed.pseudotime(group, now).ok_or(DropReason::NoPseudotime)?),
             None => None,
         };
         // A queue sends all flows from one outer source port, so that they can share a GSO batch.
@@ -417,8 +393,7 @@ impl Outbound {
                 && !is_within_ipv6_min_mtu(packet, header)
             {
                 let mtu = context.inner_mtu;
-                self.icmp_errors
-                    .send_packet_too_big(packet, header, mtu, now, sink);
+                self.icmp_errors.send_packet_too_big(packet, header, mtu, now, sink);
             }
             return self.seal_segments(context, now, sink, &segments);
         }
@@ -441,8 +416,7 @@ impl Outbound {
         }
         if header.dont_fragment {
             let mtu = context.inner_mtu;
-            self.icmp_errors
-                .send_packet_too_big(packet, header, mtu, now, sink);
+            self.icmp_errors.send_packet_too_big(packet, header, mtu, now, sink);
             return Err(DropReason::TooBig);
         }
         // Fragment before encrypting, so that each fragment is authenticated separately
@@ -495,18 +469,15 @@ impl Outbound {
         length: impl Fn(usize) -> usize,
         write: impl Fn(usize, &mut [u8]),
     ) -> Result<usize, DropReason> {
-        let counters = context
-            .counter
-            .reserve(count)
-            .map_err(|_| DropReason::CounterExhausted)?;
+        let counters = context.counter.reserve(count).map_err(|_| DropReason::CounterExhausted)?;
         let layout = context.sealer.esp_layout();
         let mut bytes = 0;
         for (index, counter) in counters.enumerate() {
             let inner = length(index);
             let sealed = layout.esp_packet_length(inner);
-            let batch = self.batches.acquire_batch(&context.route, sealed, |batch| {
-                self.stats.send(batch, now, sink)
-            });
+            let batch = self
+                .batches
+                .acquire_batch(&context.route, sealed, |batch| self.stats.send(batch, now, sink));
             let slot = batch.reserve_packet_space(sealed, inner);
             write(index, &mut slot[layout.inner_packet_offset()..][..inner]);
             context.sealer.seal(context.aead, counter, inner, slot);
@@ -539,8 +510,7 @@ fn describe_drop(reason: DropReason, read: &[u8], now: Instant) -> DroppedPacket
 /// Returns whether a read from the TUN device contains a message that the kernel sends to its link.
 #[cold]
 fn contains_link_control(read: &[u8]) -> bool {
-    read.get(virtio::packet_offset(read)..)
-        .is_some_and(|packet| {
-            Header::parse(packet).is_ok_and(|header| is_link_control(packet, &header))
-        })
+    read.get(virtio::packet_offset(read)..).is_some_and(|packet| {
+        Header::parse(packet).is_ok_and(|header| is_link_control(packet, &header))
+    })
 }

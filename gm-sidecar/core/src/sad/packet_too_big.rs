@@ -49,20 +49,14 @@ impl IcmpPacketTooBig {
             return None;
         }
         let (pseudo, quote, mtu) = match (header.family, header.protocol, kind) {
-            (Family::V4, protocol::ICMP, &[3, 4, .., high, low]) => (
-                0,
-                parse_quoted_ipv4_packet(quoted)?,
-                u16::from_be_bytes([high, low]),
-            ),
+            (Family::V4, protocol::ICMP, &[3, 4, .., high, low]) => {
+                (0, parse_quoted_ipv4_packet(quoted)?, u16::from_be_bytes([high, low]))
+            }
             (Family::V6, protocol::ICMPV6, &[2, 0, _, _, a, b, c, d]) => {
                 let addresses = packet.get(8..IPV6_HEADER_LEN)?;
                 let pseudo = checksum::pseudo_header_sum(addresses, protocol::ICMPV6, body.len());
                 let mtu = u32::from_be_bytes([a, b, c, d]);
-                (
-                    pseudo,
-                    parse_quoted_ipv6_packet(quoted)?,
-                    u16::try_from(mtu).ok()?,
-                )
+                (pseudo, parse_quoted_ipv6_packet(quoted)?, u16::try_from(mtu).ok()?)
             }
             _ => return None,
         };
@@ -95,16 +89,10 @@ impl IcmpPacketTooBig {
     /// Returns whether this member could have sent the packet that caused the ICMP error.
     pub fn matches_own_traffic(&self, installed: &InstalledDataPlane) -> bool {
         let family = Family::from_address(self.destination);
-        let (source, destination) = (
-            address_to_u128(self.source),
-            address_to_u128(self.destination),
-        );
+        let (source, destination) =
+            (address_to_u128(self.source), address_to_u128(self.destination));
         installed.find_by_spi(self.spi).iter().any(|sa| {
-            let ours = |iv| {
-                sa.senders
-                    .iter()
-                    .any(|(own, _)| *own == sa.iv.decode_iv(iv).0)
-            };
+            let ours = |iv| sa.senders.iter().any(|(own, _)| *own == sa.iv.decode_iv(iv).0);
             sa.family == family
                 && sa.encapsulation == self.encapsulation
                 && self.iv.map_or(!sa.senders.is_empty(), ours)

@@ -40,10 +40,7 @@ pub(super) struct PairCiphers {
 
 impl PairCiphers {
     pub(super) fn outbound() -> Self {
-        Self {
-            is_outbound: true,
-            ..Self::default()
-        }
+        Self { is_outbound: true, ..Self::default() }
     }
 
     pub(super) fn peers(&self) -> &PeerTable {
@@ -77,10 +74,8 @@ impl PairCiphers {
         address: IpAddr,
     ) -> Option<&Arc<PairCipher>> {
         self.check_generation(installed);
-        let (slot, key) = (
-            address_to_u128(address) as usize % RECENT_SLOTS,
-            (sa.spi, sa.group, address),
-        );
+        let (slot, key) =
+            (address_to_u128(address) as usize % RECENT_SLOTS, (sa.spi, sa.group, address));
         if !matches!(self.recent.get(slot), Some(Some((known, _))) if *known == key) {
             let cipher = self.find_or_derive(installed.group_id(sa.group), sa, address)?;
             self.recent.resize(RECENT_SLOTS, None);
@@ -112,9 +107,7 @@ impl PairCiphers {
             })
         };
         Some(Arc::clone(
-            self.all
-                .entry((sa.spi, sa.group, Arc::as_ptr(peer).addr()))
-                .or_insert_with(derive),
+            self.all.entry((sa.spi, sa.group, Arc::as_ptr(peer).addr())).or_insert_with(derive),
         ))
     }
 }

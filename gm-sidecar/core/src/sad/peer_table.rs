@@ -38,11 +38,7 @@ pub(super) struct Contact {
 
 impl PeerTable {
     pub fn new(own: PrivateKey) -> Self {
-        Self {
-            own: Some(Arc::new(own)),
-            revision: 1,
-            ..Self::default()
-        }
+        Self { own: Some(Arc::new(own)), revision: 1, ..Self::default() }
     }
 
     pub fn own_key(&self) -> Option<PublicKey> {
@@ -57,12 +53,7 @@ impl PeerTable {
     pub fn set(&mut self, group_id: u32, network: IpNet, key: Option<PublicKey>) {
         self.peers.set(
             (group_id, network),
-            key.map(|key| {
-                Arc::new(PairPeer {
-                    key,
-                    contact: OnceLock::new(),
-                })
-            }),
+            key.map(|key| Arc::new(PairPeer { key, contact: OnceLock::new() })),
         );
         self.prefix_lengths.insert(network.prefix_len());
         self.revision += 1;
@@ -75,8 +66,7 @@ impl PeerTable {
     pub(crate) fn find(&self, group_id: u32, address: IpAddr) -> Option<&Arc<PairPeer>> {
         let mut longest_first = self.prefix_lengths.iter().rev();
         longest_first.find_map(|length| {
-            self.peers
-                .get(&(group_id, IpNet::new(address, *length).ok()?.trunc()))
+            self.peers.get(&(group_id, IpNet::new(address, *length).ok()?.trunc()))
         })
     }
 
@@ -91,9 +81,7 @@ impl PeerTable {
     }
 
     pub(super) fn contacts(&self) -> impl Iterator<Item = &Arc<Contact>> {
-        self.peers
-            .iter()
-            .filter_map(|(_, it)| it.contact.get()?.as_ref())
+        self.peers.iter().filter_map(|(_, it)| it.contact.get()?.as_ref())
     }
 }
 

@@ -59,10 +59,8 @@ impl TcpSequenceRange {
         let headers = header.header_length + usize::from(transport[12] >> 4) * 4;
         let bytes = header.total_length.checked_sub(headers)?;
         let start = u32::from_be_bytes([transport[4], transport[5], transport[6], transport[7]]);
-        (header.fragment == FragmentKind::Whole).then(|| Self {
-            start,
-            end: start.wrapping_add(bytes as u32),
-        })
+        (header.fragment == FragmentKind::Whole)
+            .then(|| Self { start, end: start.wrapping_add(bytes as u32) })
     }
 }
 
@@ -221,10 +219,7 @@ mod tests {
 
     impl Sender {
         fn new() -> Self {
-            let mut sender = Self {
-                stalls: BlackHoleDetector::new(),
-                now: Instant::now(),
-            };
+            let mut sender = Self { stalls: BlackHoleDetector::new(), now: Instant::now() };
             for number in 0..10 {
                 assert_eq!(sender.send(0, number), SegmentAction::SendWhole);
             }
@@ -236,10 +231,7 @@ mod tests {
             self.now += Duration::from_millis(after);
             // Start just before the sequence numbers wrap around.
             let start = (number * SIZE).wrapping_sub(3 * SIZE);
-            let segment = TcpSequenceRange {
-                start,
-                end: start.wrapping_add(SIZE),
-            };
+            let segment = TcpSequenceRange { start, end: start.wrapping_add(SIZE) };
             self.stalls.track_tcp_segment(7, segment, PATH, self.now)
         }
     }
@@ -247,16 +239,8 @@ mod tests {
     #[test]
     fn learns_mtu_of_black_hole_from_successful_probe() {
         let mut sender = Sender::new();
-        assert_eq!(
-            sender.send(15, 9),
-            SegmentAction::SendWhole,
-            "tail loss probe"
-        );
-        assert_eq!(
-            sender.send(200, 0),
-            SegmentAction::SendWhole,
-            "first timeout"
-        );
+        assert_eq!(sender.send(15, 9), SegmentAction::SendWhole, "tail loss probe");
+        assert_eq!(sender.send(200, 0), SegmentAction::SendWhole, "first timeout");
         assert_eq!(sender.send(400, 0), SegmentAction::Split(1376), "second");
         // The smaller segments arrive. TCP then sends new data first, to detect a spurious timeout.
         assert_eq!(sender.send(5, 10), SegmentAction::SendWhole);
@@ -305,11 +289,7 @@ mod tests {
         let mut sender = Sender::new();
         for number in 10..1000 {
             assert_eq!(sender.send(5, number), SegmentAction::SendWhole);
-            assert_eq!(
-                sender.send(5, number - 5),
-                SegmentAction::SendWhole,
-                "sent again"
-            );
+            assert_eq!(sender.send(5, number - 5), SegmentAction::SendWhole, "sent again");
         }
         for _ in 0..10 {
             assert_eq!(
@@ -322,9 +302,7 @@ mod tests {
         let other = TcpSequenceRange { start: 0, end: 1 };
         let flow = 7 + FLOW_TABLE_SIZE as u64;
         assert_eq!(
-            sender
-                .stalls
-                .track_tcp_segment(flow, other, PATH, sender.now),
+            sender.stalls.track_tcp_segment(flow, other, PATH, sender.now),
             SegmentAction::SendWhole
         );
         assert_eq!(sender.send(400, 990), SegmentAction::Split(1376));

@@ -44,10 +44,7 @@ impl PmtuProbeLimiter {
                 .last_probe
                 .is_none_or(|last| now.saturating_duration_since(last) >= PROBE_INTERVAL);
         if is_due {
-            *bucket = Bucket {
-                packets: 0,
-                last_probe: Some(now),
-            };
+            *bucket = Bucket { packets: 0, last_probe: Some(now) };
         }
         is_due
     }

@@ -27,18 +27,11 @@ struct SenderWindow {
 
 impl SenderWindow {
     const fn new() -> Self {
-        Self {
-            ring: [0; BITMAP_WORD_COUNT],
-            highest: 0,
-            started: false,
-        }
+        Self { ring: [0; BITMAP_WORD_COUNT], highest: 0, started: false }
     }
 
     fn bit_position(counter: u64) -> (usize, u64) {
-        (
-            (counter / WORD_BITS) as usize % BITMAP_WORD_COUNT,
-            1 << (counter % WORD_BITS),
-        )
+        ((counter / WORD_BITS) as usize % BITMAP_WORD_COUNT, 1 << (counter % WORD_BITS))
     }
 
     /// Returns whether `counter` is neither a duplicate nor older than the window.
@@ -185,9 +178,7 @@ impl ReplayTable {
             return true;
         };
         self.recent = index;
-        self.entries
-            .get(index)
-            .is_none_or(|entry| entry.window.passes_replay_check(counter))
+        self.entries.get(index).is_none_or(|entry| entry.window.passes_replay_check(counter))
     }
 
     /// Records an authenticated packet. Returns `false` if it is a replay.
@@ -211,11 +202,7 @@ impl ReplayTable {
     }
 
     fn insert(&mut self, key: (ReplaySaId, ReplayWindowKey)) -> usize {
-        let fresh = ReplayTableEntry {
-            key,
-            used: true,
-            window: SenderWindow::new(),
-        };
+        let fresh = ReplayTableEntry { key, used: true, window: SenderWindow::new() };
         if self.entries.len() < self.capacity {
             // With pair keys, each peer has a table, and most need one window.
             self.entries.reserve_exact(self.entries.is_empty().into());
@@ -241,12 +228,8 @@ impl ReplayTable {
     /// Removes the windows of all SAs for which `keep` returns `false`.
     pub fn retain(&mut self, mut keep: impl FnMut(ReplaySaId) -> bool) {
         self.entries.retain(|entry| keep(entry.key.0));
-        self.indices = self
-            .entries
-            .iter()
-            .enumerate()
-            .map(|(index, entry)| (entry.key, index))
-            .collect();
+        self.indices =
+            self.entries.iter().enumerate().map(|(index, entry)| (entry.key, index)).collect();
         self.clock_hand = 0;
         self.recent = 0;
     }
@@ -263,9 +246,7 @@ impl ReplayTable {
 
     /// Returns the SPI and Sender-ID of each window.
     pub fn iter(&self) -> impl Iterator<Item = (Spi, SenderId)> {
-        self.entries
-            .iter()
-            .map(|entry| (entry.key.0.spi(), entry.key.1.sender()))
+        self.entries.iter().map(|entry| (entry.key.0.spi(), entry.key.1.sender()))
     }
 }
 
@@ -294,10 +275,8 @@ mod tests {
         ];
         for (counters, expected) in cases {
             let mut window = SenderWindow::new();
-            let results: Vec<bool> = counters
-                .iter()
-                .map(|&counter| window.accept(counter))
-                .collect();
+            let results: Vec<bool> =
+                counters.iter().map(|&counter| window.accept(counter)).collect();
             assert_eq!(&results, expected, "{counters:?}");
         }
     }
@@ -368,10 +347,7 @@ mod tests {
             assert!(table.accept(Spi(spi), SenderId(0), 1));
         }
         table.retain(|sa| sa != Spi(2).into());
-        assert_eq!(
-            table.iter().map(|(spi, ..)| spi).collect::<Vec<_>>(),
-            [Spi(1), Spi(3)]
-        );
+        assert_eq!(table.iter().map(|(spi, ..)| spi).collect::<Vec<_>>(), [Spi(1), Spi(3)]);
         assert!(!table.check_replay(Spi(3), SenderId(0), 1));
         assert!(table.check_replay(Spi(2), SenderId(0), 1));
     }

@@ -57,10 +57,7 @@ impl ReplayWindows {
     pub fn new(senders: usize, queues: QueueCount) -> Self {
         let count = usize::from(queues.count());
         let table = || Mutex::new(ReplayTable::new(senders.div_ceil(count)));
-        Self {
-            queues,
-            tables: std::iter::repeat_with(table).take(count).collect(),
-        }
+        Self { queues, tables: std::iter::repeat_with(table).take(count).collect() }
     }
 
     /// Locks and returns the replay table for this Sender-ID.
@@ -99,9 +96,7 @@ impl ReplayWindows {
     fn lock_table(&self, queue: usize) -> MutexGuard<'_, ReplayTable> {
         // Lock the queue's replay table, which always exists. Ignore lock poisoning, so that one
         // thread's panic does not spread.
-        self.tables[queue]
-            .lock()
-            .unwrap_or_else(PoisonError::into_inner)
+        self.tables[queue].lock().unwrap_or_else(PoisonError::into_inner)
     }
 }
 
@@ -122,11 +117,11 @@ mod tests {
         std::thread::scope(|scope| {
             scope.spawn(|| {
                 for sender in 0..8 {
-                    assert!(
-                        !windows
-                            .lock_table_for_sender(SenderId(sender))
-                            .check_replay(Spi(1), SenderId(sender), 7)
-                    );
+                    assert!(!windows.lock_table_for_sender(SenderId(sender)).check_replay(
+                        Spi(1),
+                        SenderId(sender),
+                        7
+                    ));
                 }
             });
         });
@@ -141,11 +136,7 @@ mod tests {
     fn usage_sums_evictions_across_queues() {
         let windows = ReplayWindows::new(4, QueueCount::new(2).expect("a power of two"));
         for sender in (0..8).map(SenderId) {
-            assert!(
-                windows
-                    .lock_table_for_sender(sender)
-                    .accept(Spi(1), sender, 7)
-            );
+            assert!(windows.lock_table_for_sender(sender).accept(Spi(1), sender, 7));
         }
         let (kept, evicted) = (4, 4);
         assert_eq!(windows.usage(), ReplayWindowUsage { kept, evicted });
@@ -153,9 +144,8 @@ mod tests {
 
     #[test]
     fn queue_count_must_be_power_of_two() {
-        let valid: Vec<u8> = (0..=u8::MAX)
-            .filter(|&count| QueueCount::new(count).is_some())
-            .collect();
+        let valid: Vec<u8> =
+            (0..=u8::MAX).filter(|&count| QueueCount::new(count).is_some()).collect();
         assert_eq!(valid, [1, 2, 4, 8, 16]);
     }
 }

@@ -29,10 +29,7 @@ pub struct IvCounterExhausted;
 
 impl SenderCounter {
     fn new(first: u64, last: u64) -> Self {
-        Self {
-            next: AtomicU64::new(first),
-            last,
-        }
+        Self { next: AtomicU64::new(first), last }
     }
 
     /// Atomically reserves `count` unused counter values. Fails without reserving any if too few
@@ -157,10 +154,7 @@ impl CounterRegistry {
                 Arc::clone(counter.or_insert_with(|| Arc::new(SenderCounter::new(1, last))))
             }
         };
-        self.senders
-            .entry((key, sender))
-            .or_insert_with(new)
-            .clone()
+        self.senders.entry((key, sender)).or_insert_with(new).clone()
     }
 
     pub fn traffic_counters(&mut self, key: KeyFingerprint) -> Arc<TrafficCounters> {
@@ -226,10 +220,7 @@ mod tests {
                     })
                 })
                 .collect();
-            threads
-                .into_iter()
-                .flat_map(|thread| thread.join().expect("no panic"))
-                .collect()
+            threads.into_iter().flat_map(|thread| thread.join().expect("no panic")).collect()
         });
         let count = all.len();
         all.sort_unstable();
@@ -244,26 +235,16 @@ mod tests {
         let first = registry.sender_counter(key, SenderId(5), format(24), PerSender, One);
         assert_eq!(first.reserve(10), Ok(1..11));
         assert_eq!(
-            registry
-                .sender_counter(key, SenderId(5), format(24), PerSender, One)
-                .reserve(1),
+            registry.sender_counter(key, SenderId(5), format(24), PerSender, One).reserve(1),
             Ok(11..12)
         );
         assert_eq!(
-            registry
-                .sender_counter(key, SenderId(6), format(24), PerSender, One)
-                .reserve(1),
+            registry.sender_counter(key, SenderId(6), format(24), PerSender, One).reserve(1),
             Ok(1..2)
         );
         assert_eq!(
             registry
-                .sender_counter(
-                    KeyFingerprint([2; 16]),
-                    SenderId(5),
-                    format(24),
-                    PerSender,
-                    One
-                )
+                .sender_counter(KeyFingerprint([2; 16]), SenderId(5), format(24), PerSender, One)
                 .reserve(1),
             Ok(1..2)
         );

@@ -19,12 +19,7 @@ pub(super) struct SendStats {
 
 impl SendStats {
     pub(super) fn new(drops: Arc<DropCounters>) -> Self {
-        Self {
-            drops,
-            paths: PathMtuCache::default(),
-            sent_packets: 0,
-            sent_bytes: 0,
-        }
+        Self { drops, paths: PathMtuCache::default(), sent_packets: 0, sent_bytes: 0 }
     }
 
     /// Sends a batch of ESP packets and updates the counters.

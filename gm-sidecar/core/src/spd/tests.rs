@@ -21,10 +21,7 @@ fn selector(source: AddressRange, destination: AddressRange) -> Selector {
 }
 
 fn permit(selector: Selector, association: u16) -> Rule {
-    Rule {
-        selector,
-        action: Action::Protect { association },
-    }
+    Rule { selector, action: Action::Protect { association } }
 }
 
 fn flow(source: [u8; 4], destination: [u8; 4], ports: Option<(u16, u16)>) -> Flow {
@@ -45,10 +42,7 @@ fn a_rule_between_members_does_not_match_multicast() {
     let list = AccessList::new(&[], [&[permit(selector(members, members), 3)][..]]);
     let to = |destination| list.lookup(&flow([10, 0, 0, 1], destination, None));
     assert_ne!(to([223, 255, 0, 1]), Verdict::NoRule);
-    assert_eq!(
-        [to([224, 0, 0, 251]), to([239, 1, 1, 1])],
-        [Verdict::NoRule; 2]
-    );
+    assert_eq!([to([224, 0, 0, 251]), to([239, 1, 1, 1])], [Verdict::NoRule; 2]);
 }
 
 // GET VPN row 118
@@ -62,13 +56,7 @@ fn first_match_wins_and_local_bypass_comes_first() {
     let groups = [vec![denied, permit(selector(v4(NET_10), v4(NET_10)), 3)]];
     let list = AccessList::new(&bypass, groups.iter().map(Vec::as_slice));
     let to = |destination| list.lookup(&flow([10, 0, 0, 1], destination, None));
-    assert_eq!(
-        to([10, 0, 0, 2]),
-        Verdict::Protect {
-            group: 0,
-            association: 3
-        }
-    );
+    assert_eq!(to([10, 0, 0, 2]), Verdict::Protect { group: 0, association: 3 });
     assert_eq!(to([10, 9, 0, 2]), Verdict::Plaintext);
     assert_eq!(to([10, 8, 0, 2]), Verdict::Plaintext);
     assert_eq!(to([192, 0, 2, 1]), Verdict::NoRule);
@@ -84,20 +72,8 @@ fn inbound_lookup_uses_only_group_rules() {
     let list = AccessList::new(&bypass, groups.iter().map(Vec::as_slice));
     let flow = flow([10, 0, 0, 1], [10, 0, 0, 2], None);
     assert_eq!(list.lookup(&flow), Verdict::Plaintext);
-    assert_eq!(
-        list.lookup_in_group(&flow, 0),
-        Verdict::Protect {
-            group: 0,
-            association: 3
-        }
-    );
-    assert_eq!(
-        list.lookup_in_group(&flow, 1),
-        Verdict::Protect {
-            group: 1,
-            association: 4
-        }
-    );
+    assert_eq!(list.lookup_in_group(&flow, 0), Verdict::Protect { group: 0, association: 3 });
+    assert_eq!(list.lookup_in_group(&flow, 1), Verdict::Protect { group: 1, association: 4 });
     assert_eq!(list.lookup_in_group(&flow, 2), Verdict::NoRule);
 }
 
@@ -112,55 +88,28 @@ fn non_initial_fragments_match_port_rules_only_if_they_encrypt() {
 
     let encrypt = [vec![permit(web.clone(), 3)]];
     let list = AccessList::new(&[], encrypt.iter().map(Vec::as_slice));
-    assert_eq!(
-        list.lookup(&fragment),
-        Verdict::Protect {
-            group: 0,
-            association: 3
-        }
-    );
-    assert_eq!(
-        list.lookup(&flow([10, 0, 0, 1], [10, 0, 0, 2], Some((9, 81)))),
-        Verdict::NoRule
-    );
+    assert_eq!(list.lookup(&fragment), Verdict::Protect { group: 0, association: 3 });
+    assert_eq!(list.lookup(&flow([10, 0, 0, 1], [10, 0, 0, 2], Some((9, 81)))), Verdict::NoRule);
 
     let plaintext = [vec![
-        Rule {
-            selector: web,
-            action: Action::Clear,
-        },
+        Rule { selector: web, action: Action::Clear },
         permit(selector(v4(NET_10), v4(NET_10)), 3),
     ]];
     let list = AccessList::new(&[], plaintext.iter().map(Vec::as_slice));
-    assert_eq!(
-        list.lookup(&fragment),
-        Verdict::Protect {
-            group: 0,
-            association: 3
-        }
-    );
-    assert_eq!(
-        list.lookup(&flow([10, 0, 0, 1], [10, 0, 0, 2], Some((9, 80)))),
-        Verdict::Plaintext
-    );
+    assert_eq!(list.lookup(&fragment), Verdict::Protect { group: 0, association: 3 });
+    assert_eq!(list.lookup(&flow([10, 0, 0, 1], [10, 0, 0, 2], Some((9, 80)))), Verdict::Plaintext);
 }
 
 #[test]
 fn new_generation_clears_cache() {
     let mut cache = FlowCache::new();
     let flow = flow([10, 0, 0, 1], [10, 0, 0, 2], None);
-    assert_eq!(
-        cache.get_or_insert_with(1, &flow, || Verdict::Plaintext),
-        Verdict::Plaintext
-    );
+    assert_eq!(cache.get_or_insert_with(1, &flow, || Verdict::Plaintext), Verdict::Plaintext);
     assert_eq!(
         cache.get_or_insert_with(1, &flow, || unreachable!("the verdict is cached")),
         Verdict::Plaintext
     );
-    assert_eq!(
-        cache.get_or_insert_with(2, &flow, || Verdict::NoRule),
-        Verdict::NoRule
-    );
+    assert_eq!(cache.get_or_insert_with(2, &flow, || Verdict::NoRule), Verdict::NoRule);
 }
 
 proptest! {
@@ -191,19 +140,11 @@ proptest! {
 #[test]
 fn member_rule_matches_any_address_but_yields_to_network_permit() {
     let members = AddressRange::from_network(MEMBERS[0]);
-    let rules = [
-        permit(selector(members, members), 1),
-        permit(selector(v4(NET_10), v4(NET_10)), 2),
-    ];
+    let rules =
+        [permit(selector(members, members), 1), permit(selector(v4(NET_10), v4(NET_10)), 2)];
     let list = AccessList::new([], [&rules[..]]);
     for (destination, association) in [([192, 0, 2, 1], 1), ([10, 0, 0, 2], 2)] {
         let verdict = list.lookup(&flow([10, 0, 0, 1], destination, None));
-        assert_eq!(
-            verdict,
-            Verdict::Protect {
-                group: 0,
-                association
-            }
-        );
+        assert_eq!(verdict, Verdict::Protect { group: 0, association });
     }
 }

@@ -44,25 +44,15 @@ fn registration_provides_rules_keys_sender_id_and_rekey_address() {
     world.run(1);
     let status = world.status();
     assert_eq!((status.protocol, status.reason), (KeyProtocol::Gdoi, None));
-    assert!(
-        status
-            .proposals
-            .contains(&"AES256CBC-SHA256-MODP2048".to_owned())
-    );
+    assert!(status.proposals.contains(&"AES256CBC-SHA256-MODP2048".to_owned()));
     assert!(
         !world.member.is_failing_closed()
             && world.protects(FIRST_HOST)
             && !world.protects(OTHER_HOST)
     );
     let sa = &world.member.build_data_plane().associations[0];
-    assert_eq!(
-        (sa.spi.0, sa.encapsulation),
-        (TEK.0, esp::Encapsulation::Raw)
-    );
-    assert_eq!(
-        (sa.sender_id_bits, &sa.sender_ids[..]),
-        (12, &[SenderId(1)][..])
-    );
+    assert_eq!((sa.spi.0, sa.encapsulation), (TEK.0, esp::Encapsulation::Raw));
+    assert_eq!((sa.sender_id_bits, &sa.sender_ids[..]), (12, &[SenderId(1)][..]));
     let rekeys = world.member.memberships()[0].rekey_multicast_address();
     assert_eq!(rekeys, "239.192.1.1:848".parse().ok());
 }
@@ -85,10 +75,7 @@ fn push_is_always_acknowledged_and_keeps_omitted_delays() {
     let status = world.status();
     assert_eq!(status.traffic_keys.len(), 1);
     assert_eq!((status.rekeys_accepted, status.rekeys_repeated), (2, 1));
-    assert_eq!(
-        (status.rekeys_refused["replayed"], status.registrations),
-        (1, 1)
-    );
+    assert_eq!((status.rekeys_refused["replayed"], status.registrations), (1, 1));
     let acknowledged = world.acknowledgements.iter().map(|sent| {
         let acknowledged = acknowledgement::parse(&sent.payload).expect("an acknowledgement");
         assert!(acknowledged.verify(&group::kek(KEK)));
@@ -143,10 +130,7 @@ fn reregisters_before_kek_expiry_and_after_kek_deletion() {
     world.policy.kek = Some(kek_policy(OTHER_KEK, HashAlgorithm::Sha256));
     world.run(298);
     assert_eq!(world.status().registrations, 2);
-    let all = [
-        Delete::Teks(vec![Spi::ZERO]),
-        Delete::Keks(vec![RekeySpi::ZERO]),
-    ];
+    let all = [Delete::Teks(vec![Spi::ZERO]), Delete::Keks(vec![RekeySpi::ZERO])];
     let deletion = world.build_push(OTHER_KEK, &GroupPolicy::default(), &all);
     world.rejection = Some(NotifyType::AUTHENTICATION_FAILED);
     world.deliver(server_address(0), &deletion);
@@ -155,10 +139,7 @@ fn reregisters_before_kek_expiry_and_after_kek_deletion() {
     assert!(world.outbound_spis().is_empty() && world.protects(FIRST_HOST));
     (world.rejection, world.policy) = (None, group::policy());
     world.run(30);
-    assert_eq!(
-        (world.status().reason, world.outbound_spis()),
-        (None, vec![TEK.0])
-    );
+    assert_eq!((world.status().reason, world.outbound_spis()), (None, vec![TEK.0]));
 }
 
 #[test]
@@ -199,10 +180,7 @@ fn distinguishes_timeouts_from_rejections_without_protocol_fallback() {
         assert!(world.member.is_failing_closed());
         world.status().reason.expect("a reason")
     };
-    assert_eq!(
-        reason(|it| it.servers = vec![None, None]),
-        "KeyServerUnreachable"
-    );
+    assert_eq!(reason(|it| it.servers = vec![None, None]), "KeyServerUnreachable");
     assert_eq!(
         reason(|it| it.servers = vec![key_server(b"another"), key_server(b"another")]),
         "AuthenticationFailed"
@@ -224,14 +202,8 @@ fn unsupported_teks() -> Vec<(TekPolicy, &'static str)> {
     const CBC: EspTransform = EspTransform::AesCbc(AesKeyLength::Aes256, HashAlgorithm::Sha1);
     vec![
         with(|it| it.transform = CBC, "AES-CBC"),
-        with(
-            |it| it.encapsulation = Encapsulation::Transport,
-            "transport mode",
-        ),
-        with(
-            |it| it.address_preservation = AddressPreservation::Source,
-            "address preservation",
-        ),
+        with(|it| it.encapsulation = Encapsulation::Transport, "transport mode"),
+        with(|it| it.address_preservation = AddressPreservation::Source, "address preservation"),
         // A TEK policy that already fails parsing.
         with(|it| it.spi = Spi(5), "SPI of the TEK"),
     ]
@@ -239,23 +211,14 @@ fn unsupported_teks() -> Vec<(TekPolicy, &'static str)> {
 
 #[test]
 fn blocks_traffic_of_unsupported_tek_even_when_failing_open() {
-    let mixed = TekPolicy {
-        direction: Direction::Receive,
-        ..tek_for_other_host(NEXT_TEK)
-    };
-    for (tek, expected_cause) in unsupported_teks()
-        .into_iter()
-        .chain([(mixed, "same direction")])
-    {
+    let mixed = TekPolicy { direction: Direction::Receive, ..tek_for_other_host(NEXT_TEK) };
+    for (tek, expected_cause) in unsupported_teks().into_iter().chain([(mixed, "same direction")]) {
         for mode in [FailureMode::FailOpen, FailureMode::FailClosed] {
             let mut world = World::new(mode);
             world.policy.teks.push(tek.clone());
             world.run(1);
             let status = world.status();
-            assert_eq!(
-                (status.reason.as_deref(), world.granted),
-                (Some("PolicyUnusable"), 0)
-            );
+            assert_eq!((status.reason.as_deref(), world.granted), (Some("PolicyUnusable"), 0));
             assert!(
                 status.last_error.expect("a cause").contains(expected_cause),
                 "{expected_cause}"
@@ -269,10 +232,7 @@ fn blocks_traffic_of_unsupported_tek_even_when_failing_open() {
             }
             world.policy.teks.pop();
             world.run(31);
-            assert!(
-                world.status().registered && !world.protects(OTHER_HOST),
-                "{expected_cause}"
-            );
+            assert!(world.status().registered && !world.protects(OTHER_HOST), "{expected_cause}");
         }
     }
 }
@@ -285,10 +245,7 @@ fn unsupported_tek_in_push_blocks_only_its_own_traffic() {
         world.push(vec![tek]);
         assert!(world.protects(OTHER_HOST), "{expected_cause}");
         world.run(10);
-        assert!(
-            world.protects(OTHER_HOST) && world.protects(FIRST_HOST),
-            "{expected_cause}"
-        );
+        assert!(world.protects(OTHER_HOST) && world.protects(FIRST_HOST), "{expected_cause}");
         assert_eq!(world.outbound_spis(), [TEK.0]);
         let cause = world.status().last_error.expect("a cause");
         assert!(cause.contains(expected_cause), "{cause}");
@@ -297,13 +254,9 @@ fn unsupported_tek_in_push_blocks_only_its_own_traffic() {
 
 #[test]
 fn only_registration_enables_receive_only_but_push_can_disable_it() {
-    let receiving = |tek| TekPolicy {
-        direction: Direction::Receive,
-        ..tek
-    };
-    for (encrypting, _) in unsupported_teks()
-        .into_iter()
-        .chain([(tek_for_other_host(NEXT_TEK), "")])
+    let receiving = |tek| TekPolicy { direction: Direction::Receive, ..tek };
+    for (encrypting, _) in
+        unsupported_teks().into_iter().chain([(tek_for_other_host(NEXT_TEK), "")])
     {
         let mut world = World::registered();
         world.push(vec![receiving(tek_for_other_host(Spi(0x3000)))]);

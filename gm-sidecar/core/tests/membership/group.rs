@@ -84,9 +84,7 @@ impl Group {
             deactivation_delay: 2,
             rekey_span: 60,
             direction: Direction::Both,
-            access_list: AccessList {
-                entries: vec![permit([10, 1, 0, 0], 16)],
-            },
+            access_list: AccessList { entries: vec![permit([10, 1, 0, 0], 16)] },
             sender_id_bits: 24,
             kek_end: now + Duration::from_secs(86_400),
             third_party: false,
@@ -143,24 +141,13 @@ impl Group {
                 spi: self.rekey_spi(),
                 key: RekeySaKeyMaterial::Plain(self.rekey_material()),
             }),
-            data: live
-                .iter()
-                .map(|tek| (Spi(tek.spi), material(tek)))
-                .collect(),
+            data: live.iter().map(|tek| (Spi(tek.spi), material(tek))).collect(),
             auth_key: Some(self.signer.public_key_spki().to_vec()),
-            sender_ids: self
-                .grants_sender_ids
-                .then_some(self.next_sender_id)
-                .into_iter()
-                .collect(),
+            sender_ids: self.grants_sender_ids.then_some(self.next_sender_id).into_iter().collect(),
             ..RegistrationResponseKeys::default()
         };
         self.next_sender_id += 1;
-        RegistrationResponse {
-            gsa: self.payload(policies, now, true),
-            keys,
-            registration_id: 77,
-        }
+        RegistrationResponse { gsa: self.payload(policies, now, true), keys, registration_id: 77 }
     }
 
     /// Builds the datagrams of a rekey that carries the TEKs in `spis`.
@@ -178,11 +165,7 @@ impl Group {
             self.rekey_spi += 1;
             self.message_id = 0;
         }
-        let selected: Vec<&Tek> = self
-            .teks
-            .iter()
-            .filter(|tek| spis.contains(&tek.spi))
-            .collect();
+        let selected: Vec<&Tek> = self.teks.iter().filter(|tek| spis.contains(&tek.spi)).collect();
         let mut policies: Vec<SaPolicy> = Vec::new();
         let new_material = self.rekey_material();
         let mut keys = KeyUpdate::default();
@@ -190,15 +173,9 @@ impl Group {
             policies.push(SaPolicy::Rekey(self.rekey_policy(now, false)));
             keys.rekey = Some((self.rekey_spi(), NewRekeySaKey::Plain(&new_material)));
         }
-        policies.extend(
-            selected
-                .iter()
-                .map(|tek| SaPolicy::Data(data_policy(tek, now))),
-        );
-        let materials: Vec<(Spi, Secret)> = selected
-            .iter()
-            .map(|tek| (Spi(tek.spi), material(tek)))
-            .collect();
+        policies.extend(selected.iter().map(|tek| SaPolicy::Data(data_policy(tek, now))));
+        let materials: Vec<(Spi, Secret)> =
+            selected.iter().map(|tek| (Spi(tek.spi), material(tek))).collect();
         keys.data = materials.iter().map(|(spi, key)| (*spi, key)).collect();
         let gsa = self.payload(policies, now, false);
         let has_policy = !gsa.policies.is_empty();
@@ -357,14 +334,9 @@ fn udp_848(address: [u8; 4]) -> TrafficSelector {
 }
 
 fn data_policy(tek: &Tek, now: Instant) -> DataSaPolicy {
-    let range = tek
-        .network
-        .map_or(AddressRange::ANY_V4, |network| range(network, 16));
+    let range = tek.network.map_or(AddressRange::ANY_V4, |network| range(network, 16));
     let flows = TrafficSelector::from_addresses(range);
-    let transforms = vec![
-        tek.encryption.clone(),
-        Transform::new_sequence_numbers(tek.numbers),
-    ];
+    let transforms = vec![tek.encryption.clone(), Transform::new_sequence_numbers(tek.numbers)];
     let mut policy = DataSaPolicy::new_esp(Spi(tek.spi), flows, flows, transforms);
     policy.lifetime_seconds = Some(seconds_between(now, tek.end));
     let delay = tek.activation.saturating_duration_since(now).as_millis();

@@ -51,10 +51,7 @@ fn inband_rekey_replaces_rekey_sa() {
     world.rekey_inband(&rekey);
     assert!(world.has_event(|event| matches!(
         event,
-        MemberEventKind::RekeyAccepted {
-            new_rekey_sa: true,
-            ..
-        }
+        MemberEventKind::RekeyAccepted { new_rekey_sa: true, .. }
     )));
     // The next rekey uses the new Rekey SA and the same signing key.
     world.groups[0].add_tek(0x2000, now + seconds(1), seconds(3600));
@@ -70,27 +67,19 @@ fn an_inband_rekey_that_cannot_be_used_leads_to_a_registration() {
     // The member registered without a Rekey SA, so it has no key to verify rekey signatures.
     let rekey = world.groups[0].inband_rekey(now, &[0x1700], true);
     world.rekey_inband(&rekey);
-    assert_eq!(
-        world.confirmed_inband, 1,
-        "the member responded to the request"
-    );
+    assert_eq!(world.confirmed_inband, 1, "the member responded to the request");
     assert_eq!(world.status().rekeys_accepted, 0);
     assert!(world.has_event(|event| matches!(
         event,
-        MemberEventKind::RegistrationDue {
-            reason: RegistrationReason::UnusableRekey,
-            ..
-        }
+        MemberEventKind::RegistrationDue { reason: RegistrationReason::UnusableRekey, .. }
     )));
 }
 
 #[test]
 fn an_exclusion_over_the_ike_sa_leads_to_a_registration() {
     let mut world = registered_world(true);
-    let out = InbandRekey::Deletes(vec![
-        Delete::for_all_data_sas(),
-        Delete::new_member_exclusion(),
-    ]);
+    let out =
+        InbandRekey::Deletes(vec![Delete::for_all_data_sas(), Delete::new_member_exclusion()]);
     world.rekey_inband(&out);
     assert!(world.has_event(|event| *event == MemberEventKind::Excluded));
     world.run_until_registered();

@@ -20,15 +20,9 @@ fn seconds(count: u64) -> Duration {
 fn rekey(world: &mut World, spis: &[u32], deleted: &[u32]) {
     let deletes = deleted
         .iter()
-        .map(|it| Delete::Data {
-            protocol: ProtocolId::ESP,
-            spis: vec![WireSpi(*it)],
-        })
+        .map(|it| Delete::Data { protocol: ProtocolId::ESP, spis: vec![WireSpi(*it)] })
         .collect();
-    let options = RekeyOptions {
-        deletes,
-        ..RekeyOptions::default()
-    };
+    let options = RekeyOptions { deletes, ..RekeyOptions::default() };
     let datagrams = world.groups[0].rekey(world.now, spis, &options);
     world.deliver_rekey(&datagrams);
 }
@@ -50,13 +44,7 @@ fn world_after_early_switch() -> World {
     let mut world = World::registered(1);
     stage(&mut world, SECOND, 1_800, 3_600);
     world.run_for(seconds(20));
-    let used = [(
-        Spi(FIRST),
-        SaUsage {
-            packets: 1 << 32,
-            bytes: 0,
-        },
-    )];
+    let used = [(Spi(FIRST), SaUsage { packets: 1 << 32, bytes: 0 })];
     world.member.memberships_mut()[0].check_volume_limits(world.now, &used);
     world.run_for(seconds(10));
     world

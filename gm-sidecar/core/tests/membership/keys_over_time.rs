@@ -44,26 +44,11 @@ fn rekeyed_world() -> (World, Instant) {
 fn rollover_follows_activation_and_deactivation_delays() {
     let (mut world, activation) = rekeyed_world();
     let (old, new) = (sa(&world, 0x1700), sa(&world, 0x2000));
-    assert!(
-        approx_eq(new.activate_at, activation),
-        "all senders switch keys at the same time"
-    );
-    assert_eq!(
-        old.stop_sending_at, new.activate_at,
-        "no gap and no overlap"
-    );
-    assert_eq!(
-        old.delete_at,
-        new.activate_at + seconds(2),
-        "the deactivation delay"
-    );
+    assert!(approx_eq(new.activate_at, activation), "all senders switch keys at the same time");
+    assert_eq!(old.stop_sending_at, new.activate_at, "no gap and no overlap");
+    assert_eq!(old.delete_at, new.activate_at + seconds(2), "the deactivation delay");
     let phases = |world: &World| -> Vec<KeyPhase> {
-        world
-            .status()
-            .traffic_keys
-            .iter()
-            .map(|key| key.phase)
-            .collect()
+        world.status().traffic_keys.iter().map(|key| key.phase).collect()
     };
     assert_eq!(phases(&world), [KeyPhase::Active, KeyPhase::Staged]);
     world.run_for(seconds(6));
@@ -117,14 +102,8 @@ fn rekey_can_bring_staged_key_forward() {
     let datagrams = world.groups[0].rekey(now, &[0x2000, 0x3000], &RekeyOptions::default());
     world.deliver_rekey(&datagrams);
     assert!(approx_eq(sa(&world, 0x2000).activate_at, now + seconds(1)));
-    assert_eq!(
-        sa(&world, 0x1700).stop_sending_at,
-        sa(&world, 0x2000).activate_at
-    );
-    assert_eq!(
-        sa(&world, 0x2000).stop_sending_at,
-        sa(&world, 0x3000).activate_at
-    );
+    assert_eq!(sa(&world, 0x1700).stop_sending_at, sa(&world, 0x2000).activate_at);
+    assert_eq!(sa(&world, 0x2000).stop_sending_at, sa(&world, 0x3000).activate_at);
 }
 
 #[test]
@@ -145,14 +124,8 @@ fn deleting_active_and_staged_keys_leaves_no_gap() {
     };
     let datagrams = world.groups[0].rekey(now, &[0x3000, 0x4000], &options);
     world.deliver_rekey(&datagrams);
-    assert_eq!(
-        sa(&world, 0x1700).stop_sending_at,
-        sa(&world, 0x3000).activate_at
-    );
-    assert_eq!(
-        sa(&world, 0x3000).stop_sending_at,
-        sa(&world, 0x4000).activate_at
-    );
+    assert_eq!(sa(&world, 0x1700).stop_sending_at, sa(&world, 0x3000).activate_at);
+    assert_eq!(sa(&world, 0x3000).stop_sending_at, sa(&world, 0x4000).activate_at);
     world.run_for(seconds(3));
     assert_eq!(world.spis(), [0x3000, 0x4000]);
 }
@@ -166,30 +139,21 @@ fn deleted_key_lasts_until_successor_activates_despite_fast_clock() {
     let now = world.now;
     world.groups[0].add_tek(0x2000, now + seconds(5), seconds(3600));
     let options = RekeyOptions {
-        deletes: vec![Delete::Data {
-            protocol: ProtocolId::ESP,
-            spis: vec![WireSpi(0x1700)],
-        }],
+        deletes: vec![Delete::Data { protocol: ProtocolId::ESP, spis: vec![WireSpi(0x1700)] }],
         ..RekeyOptions::default()
     };
     let datagrams = world.groups[0].rekey(now, &[0x2000], &options);
     world.deliver_rekey(&datagrams);
     world.run_for(seconds(1));
     let (old, new) = (sa(&world, 0x1700), sa(&world, 0x2000));
-    assert!(
-        new.activate_at > now + seconds(4),
-        "the pseudotime was corrected"
-    );
+    assert!(new.activate_at > now + seconds(4), "the pseudotime was corrected");
     assert_eq!(old.stop_sending_at, new.activate_at, "no gap");
 }
 
 #[test]
 fn rekeys_continue_over_new_rekey_sa() {
     let mut world = World::registered(1);
-    let options = RekeyOptions {
-        new_rekey_sa: true,
-        ..RekeyOptions::default()
-    };
+    let options = RekeyOptions { new_rekey_sa: true, ..RekeyOptions::default() };
     let datagrams = world.groups[0].rekey(world.now, &[], &options);
     world.deliver_rekey(&datagrams);
     let activation = world.now + seconds(5);
@@ -205,10 +169,7 @@ fn an_excluded_member_registers_again_after_a_random_delay_and_keeps_policy() {
     let mut world = World::registered(1);
     let options = RekeyOptions {
         deletes: vec![
-            Delete::Data {
-                protocol: ProtocolId::ESP,
-                spis: vec![WireSpi::ZERO],
-            },
+            Delete::Data { protocol: ProtocolId::ESP, spis: vec![WireSpi::ZERO] },
             Delete::Rekey(vec![RekeySpi::ZERO]),
         ],
         ..RekeyOptions::default()
@@ -218,10 +179,7 @@ fn an_excluded_member_registers_again_after_a_random_delay_and_keeps_policy() {
     world.deliver_rekey(&datagrams);
     assert!(world.has_event(|event| *event == MemberEventKind::Excluded));
     assert!(world.member.memberships()[0].is_excluded() && !world.status().registered);
-    let due = world
-        .status()
-        .next_registration_seconds
-        .expect("registers again");
+    let due = world.status().next_registration_seconds.expect("registers again");
     assert!(due <= 3.0, "{due:?}");
     assert!(sa(&world, 0x1700).delete_at <= excluded_at + seconds(3));
     assert!(!world.member.build_traffic_plan().closed);
@@ -244,15 +202,9 @@ fn rejected_member_reports_reason_and_keeps_its_keys() {
     let now = world.now;
     world.member.memberships_mut()[0].force_reregistration(now, false);
     world.run_for(seconds(5));
-    assert!(
-        world.member.take_changed_flag(),
-        "the rejection is reported as a change"
-    );
+    assert!(world.member.take_changed_flag(), "the rejection is reported as a change");
     let status = world.status();
-    assert_eq!(
-        (status.registered, status.reason.as_deref()),
-        (false, Some("NotAuthorized"))
-    );
+    assert_eq!((status.registered, status.reason.as_deref()), (false, Some("NotAuthorized")));
     assert_eq!(world.spis(), [0x1700]);
     assert!(!world.member.is_failing_closed());
 }
@@ -268,10 +220,7 @@ fn reregisters_before_last_key_expires_without_rekeys() {
     assert_eq!(world.status().registrations, 2);
     assert!(world.has_event(|event| matches!(
         event,
-        MemberEventKind::RegistrationStarted {
-            reason: RegistrationReason::TrafficKeyExpiry,
-            ..
-        }
+        MemberEventKind::RegistrationStarted { reason: RegistrationReason::TrafficKeyExpiry, .. }
     )));
     assert!(sa(&world, 0x2000).activate_at <= world.now);
 }
@@ -293,11 +242,7 @@ fn expired_spi_does_not_trigger_registration() {
         );
         world.run_for(seconds(5));
     }
-    assert_eq!(
-        world.status().registrations,
-        1,
-        "an excluded member may still send"
-    );
+    assert_eq!(world.status().registrations, 1, "an excluded member may still send");
 }
 
 #[test]
@@ -323,11 +268,7 @@ fn traffic_stays_blocked_after_all_keys_expire() {
     assert!(world.has_event(|event| *event == MemberEventKind::KeysExpired));
     let plan = world.member.build_traffic_plan();
     assert!(!plan.closed);
-    assert_eq!(
-        plan.entries.len(),
-        1,
-        "the policy stays, so its traffic drops"
-    );
+    assert_eq!(plan.entries.len(), 1, "the policy stays, so its traffic drops");
     world.set_servers_up(true);
     let now = world.now;
     world.groups[0].add_tek(0x6000, now, seconds(3600));
@@ -358,10 +299,7 @@ fn registration_retires_keys_that_it_omits() {
     world.run_until_registered();
     let old = sa(&world, 0x1700);
     assert!(old.stop_sending_at <= world.now, "no longer used");
-    assert!(
-        old.delete_at > world.now,
-        "packets in flight are still accepted"
-    );
+    assert!(old.delete_at > world.now, "packets in flight are still accepted");
     world.run_for(seconds(3));
     assert_eq!(world.spis(), [0x7000]);
 }
@@ -376,12 +314,7 @@ fn rekey_with_unsupported_cipher_triggers_registration_and_keeps_keys() {
     let datagrams = world.groups[0].rekey(now, &[0x2000], &RekeyOptions::default());
     world.deliver_rekey(&datagrams);
     assert_eq!(world.spis(), [0x1700]);
-    assert!(
-        world
-            .status()
-            .next_registration_seconds
-            .is_some_and(|wait| wait <= 3.0)
-    );
+    assert!(world.status().next_registration_seconds.is_some_and(|wait| wait <= 3.0));
 }
 
 #[test]

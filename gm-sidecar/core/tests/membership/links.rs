@@ -25,9 +25,7 @@ fn link_with(entries: Vec<AccessEntry>) -> World {
         ["10.1.0.0/16", "10.2.0.0/16"].map(|text| text.parse().expect("a network"));
     link.scope = Some(Scope::new(vec![local], vec![remote]));
     let mut world = World::with_settings(vec![settings(7, 1), link], 1);
-    world.groups[0].access_list = AccessList {
-        entries: vec![permit([10, 1, 0, 0], 16)],
-    };
+    world.groups[0].access_list = AccessList { entries: vec![permit([10, 1, 0, 0], 16)] };
     world.groups[1].access_list = AccessList { entries };
     world
 }
@@ -65,11 +63,7 @@ fn the_key_of_a_link_covers_only_packets_between_its_sites_whatever_its_rules_sa
         for other in [LOCAL, ELSEWHERE] {
             assert!(!uses_link(&world, other, OWN) && !uses_link(&world, OWN, other));
         }
-        assert_eq!(
-            treatments(&world).len(),
-            1,
-            "the kernel has only the group's rule"
-        );
+        assert_eq!(treatments(&world).len(), 1, "the kernel has only the group's rule");
     }
 }
 
@@ -81,16 +75,8 @@ fn a_link_without_key_servers_holds_back_only_its_own_packets() {
     let mut alone = World::new(1);
     alone.groups[0].access_list = world.groups[0].access_list.clone();
     alone.run_for(Duration::from_secs(2));
-    assert_eq!(
-        world.member.build_traffic_plan(),
-        alone.member.build_traffic_plan()
-    );
+    assert_eq!(world.member.build_traffic_plan(), alone.member.build_traffic_plan());
     assert!(uses_link(&world, OWN, REMOTE));
     let plane = world.member.build_data_plane();
-    assert!(
-        plane
-            .associations
-            .iter()
-            .all(|sa| sa.group != usize::from(LINK))
-    );
+    assert!(plane.associations.iter().all(|sa| sa.group != usize::from(LINK)));
 }

@@ -18,19 +18,13 @@ fn old_epoch_keys_stay_in_use_until_new_keys_activate() {
     // The active key expires before the new epoch starts, but its successor is already staged.
     let group = &mut world.groups[0];
     group.teks[0].end = began + Duration::from_secs(65);
-    group.add_tek(
-        0x2000,
-        began + Duration::from_secs(63),
-        Duration::from_secs(3600),
-    );
+    group.add_tek(0x2000, began + Duration::from_secs(63), Duration::from_secs(3600));
     let datagrams = group.rekey(began, &[0x1700, 0x2000], &RekeyOptions::default());
     world.deliver_rekey(&datagrams);
     world.run_for(Duration::from_secs(60));
     let (epoch, group) = (world.now, &mut world.groups[0]);
-    let extra = RekeyOptions {
-        deletes: vec![Delete::new_member_exclusion()],
-        ..RekeyOptions::default()
-    };
+    let extra =
+        RekeyOptions { deletes: vec![Delete::new_member_exclusion()], ..RekeyOptions::default() };
     let datagrams = group.rekey(epoch, &[], &extra);
     group.begin_epoch();
     group.rekey_spi += 1;

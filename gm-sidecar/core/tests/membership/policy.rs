@@ -23,20 +23,11 @@ fn seconds(count: u64) -> Duration {
 
 pub(crate) fn treatments(world: &World) -> Vec<(RuleOrigin, FlowAction)> {
     let plan = world.member.build_traffic_plan();
-    plan.entries
-        .iter()
-        .map(|entry| (entry.origin, entry.treatment))
-        .collect()
+    plan.entries.iter().map(|entry| (entry.origin, entry.treatment)).collect()
 }
 
-pub(crate) const PROTECT_BOTH: FlowAction = FlowAction::Protect {
-    outbound: true,
-    inbound: true,
-};
-const PROTECT_NEITHER: FlowAction = FlowAction::Protect {
-    outbound: false,
-    inbound: false,
-};
+pub(crate) const PROTECT_BOTH: FlowAction = FlowAction::Protect { outbound: true, inbound: true };
+const PROTECT_NEITHER: FlowAction = FlowAction::Protect { outbound: false, inbound: false };
 
 // GET VPN row 105
 #[test]
@@ -45,9 +36,8 @@ fn local_bypass_comes_first_then_each_groups_list_in_order() {
     let network = AddressRange::from_network("10.9.0.0/16".parse().expect("network"));
     first.bypass = vec![Selector::from_address_ranges(network, network)];
     let mut world = World::with_settings(vec![first, settings(8, 1)], 1);
-    world.groups[0].access_list = AccessList {
-        entries: vec![deny([10, 1, 9, 0], 24), permit([10, 1, 0, 0], 16)],
-    };
+    world.groups[0].access_list =
+        AccessList { entries: vec![deny([10, 1, 9, 0], 24), permit([10, 1, 0, 0], 16)] };
     world.run_for(seconds(2));
     assert_eq!(
         treatments(&world),
@@ -74,10 +64,7 @@ fn only_local_bypass_remains_after_fresh_registration_is_rejected() {
     let mut world = World::with_settings(vec![own], 1);
     world.run_until_registered();
     let local = (RuleOrigin::Local, FlowAction::Plaintext);
-    assert_eq!(
-        treatments(&world),
-        [local, (RuleOrigin::Group(7), PROTECT_BOTH)]
-    );
+    assert_eq!(treatments(&world), [local, (RuleOrigin::Group(7), PROTECT_BOTH)]);
 
     world.servers[0].rejection = Some(RegistrationRejection::AuthorizationFailed);
     world.member.memberships_mut()[0].force_reregistration(world.now, true);
@@ -88,10 +75,9 @@ fn only_local_bypass_remains_after_fresh_registration_is_rejected() {
 
 #[test]
 fn rejection_of_receive_only_member_mentions_sender_id_request() {
-    for (direction, explains) in [
-        (MemberDirection::InboundOnly, true),
-        (MemberDirection::Inherit, false),
-    ] {
+    for (direction, explains) in
+        [(MemberDirection::InboundOnly, true), (MemberDirection::Inherit, false)]
+    {
         let mut own = settings(7, 1);
         own.direction = direction;
         let mut world = World::with_settings(vec![own], 1);
@@ -117,24 +103,14 @@ fn fails_closed_until_registered_with_all_groups() {
 #[test]
 fn directions_follow_the_group_unless_the_member_overrides_them() {
     let cases = [
-        (
-            WireDirection::Both,
-            MemberDirection::Inherit,
-            Direction::Both,
-            PROTECT_BOTH,
-        ),
+        (WireDirection::Both, MemberDirection::Inherit, Direction::Both, PROTECT_BOTH),
         (
             WireDirection::ReceiveOnly,
             MemberDirection::Inherit,
             Direction::ReceiveOnly,
             PROTECT_NEITHER,
         ),
-        (
-            WireDirection::ReceiveOnly,
-            MemberDirection::Bidirectional,
-            Direction::Both,
-            PROTECT_BOTH,
-        ),
+        (WireDirection::ReceiveOnly, MemberDirection::Bidirectional, Direction::Both, PROTECT_BOTH),
         (
             WireDirection::Both,
             MemberDirection::InboundOnly,
@@ -145,10 +121,7 @@ fn directions_follow_the_group_unless_the_member_overrides_them() {
             WireDirection::Both,
             MemberDirection::InboundOptional,
             Direction::Both,
-            FlowAction::Protect {
-                outbound: true,
-                inbound: false,
-            },
+            FlowAction::Protect { outbound: true, inbound: false },
         ),
     ];
     for (group, member, sends, treatment) in cases {
@@ -157,16 +130,8 @@ fn directions_follow_the_group_unless_the_member_overrides_them() {
         let mut world = World::with_settings(vec![overridden], 1);
         world.groups[0].direction = group;
         world.run_until_registered();
-        assert_eq!(
-            world.member.build_data_plane().groups[0].direction,
-            sends,
-            "{member:?}"
-        );
-        assert_eq!(
-            treatments(&world),
-            [(RuleOrigin::Group(7), treatment)],
-            "{member:?}"
-        );
+        assert_eq!(world.member.build_data_plane().groups[0].direction, sends, "{member:?}");
+        assert_eq!(treatments(&world), [(RuleOrigin::Group(7), treatment)], "{member:?}");
     }
 }
 
@@ -175,16 +140,10 @@ fn a_rekey_can_change_list_and_direction() {
     let mut world = World::new(1);
     world.groups[0].direction = WireDirection::ReceiveOnly;
     world.run_until_registered();
-    assert_eq!(
-        treatments(&world),
-        [(RuleOrigin::Group(7), PROTECT_NEITHER)]
-    );
+    assert_eq!(treatments(&world), [(RuleOrigin::Group(7), PROTECT_NEITHER)]);
     assert!(world.member.take_changed_flag());
     world.groups[0].direction = WireDirection::Both;
-    world.groups[0]
-        .access_list
-        .entries
-        .insert(0, deny([10, 1, 3, 0], 24));
+    world.groups[0].access_list.entries.insert(0, deny([10, 1, 3, 0], 24));
     let now = world.now;
     world.groups[0].add_tek(0x2000, now + seconds(1), seconds(3600));
     let datagrams = world.groups[0].rekey(now, &[0x2000], &RekeyOptions::default());
@@ -193,18 +152,12 @@ fn a_rekey_can_change_list_and_direction() {
     // Other members may still encrypt the flow that the new list exempts.
     assert_eq!(
         treatments(&world),
-        [
-            (RuleOrigin::Group(7), PROTECT_NEITHER),
-            (RuleOrigin::Group(7), PROTECT_BOTH)
-        ]
+        [(RuleOrigin::Group(7), PROTECT_NEITHER), (RuleOrigin::Group(7), PROTECT_BOTH)]
     );
     world.run_for(seconds(2));
     assert_eq!(
         treatments(&world),
-        [
-            (RuleOrigin::Group(7), FlowAction::Plaintext),
-            (RuleOrigin::Group(7), PROTECT_BOTH)
-        ]
+        [(RuleOrigin::Group(7), FlowAction::Plaintext), (RuleOrigin::Group(7), PROTECT_BOTH)]
     );
 }
 
@@ -226,30 +179,14 @@ fn newly_protected_flow_stays_plaintext_until_its_key_activates() {
     assert_eq!(treatments(&world), [(group, PROTECT_BOTH)]);
     assert_eq!(world.member.build_data_plane().groups[0].rules.len(), 1);
     let plan = world.member.build_traffic_plan();
-    assert_eq!(
-        plan.protected_selectors().count(),
-        2,
-        "other members may switch earlier"
-    );
+    assert_eq!(plan.protected_selectors().count(), 2, "other members may switch earlier");
     world.member.take_changed_flag();
     world.run_for(Duration::from_millis(1_500));
-    assert!(
-        world.member.take_changed_flag(),
-        "a timer triggers the switchover"
-    );
-    let sent_encrypted = FlowAction::Protect {
-        outbound: true,
-        inbound: false,
-    };
-    assert_eq!(
-        treatments(&world),
-        [(group, PROTECT_BOTH), (group, sent_encrypted)]
-    );
+    assert!(world.member.take_changed_flag(), "a timer triggers the switchover");
+    let sent_encrypted = FlowAction::Protect { outbound: true, inbound: false };
+    assert_eq!(treatments(&world), [(group, PROTECT_BOTH), (group, sent_encrypted)]);
     world.run_for(seconds(1));
-    assert_eq!(
-        treatments(&world),
-        [(group, PROTECT_BOTH), (group, PROTECT_BOTH)]
-    );
+    assert_eq!(treatments(&world), [(group, PROTECT_BOTH), (group, PROTECT_BOTH)]);
 }
 
 #[test]
@@ -269,19 +206,13 @@ fn changed_association_uses_old_key_until_new_key_activates() {
     group.teks[1].association = 2;
     group.access_list.entries[0].action = AccessAction::Permit { association: 2 };
     let extra = RekeyOptions {
-        deletes: vec![Delete::Data {
-            protocol: ProtocolId::ESP,
-            spis: vec![Spi(0x1700)],
-        }],
+        deletes: vec![Delete::Data { protocol: ProtocolId::ESP, spis: vec![Spi(0x1700)] }],
         ..RekeyOptions::default()
     };
     let datagrams = group.rekey(now, &[0x2000], &extra);
     world.deliver_rekey(&datagrams);
     let plane = world.member.build_data_plane();
-    assert_eq!(
-        plane.groups[0].rules[0].action,
-        Action::Protect { association: 2 }
-    );
+    assert_eq!(plane.groups[0].rules[0].action, Action::Protect { association: 2 });
     let [old, new] = &plane.associations[..] else {
         panic!("two SAs");
     };
@@ -334,13 +265,9 @@ fn old_epoch_key_keeps_its_original_sender_id() {
     let sealing = |world: &World| -> Vec<_> {
         let plane = world.member.build_data_plane();
         let sas = plane.associations.iter();
-        sas.map(|sa| (sa.spi.0, sa.sender_id_bits, sa.sender_ids.clone()))
-            .collect()
+        sas.map(|sa| (sa.spi.0, sa.sender_id_bits, sa.sender_ids.clone())).collect()
     };
-    let both = [
-        (0x1700, 24, vec![SenderId(1)]),
-        (0x2000, 16, vec![SenderId(0)]),
-    ];
+    let both = [(0x1700, 24, vec![SenderId(1)]), (0x2000, 16, vec![SenderId(0)])];
     assert_eq!(sealing(&world), both);
     // A new Sender-ID would not apply to the old key, so the member must not re-register.
     world.member.memberships_mut()[0].handle_sender_id_exhausted(now, &[gm_core::esp::Spi(0x1700)]);
@@ -414,10 +341,7 @@ fn rejects_a_known_key_with_another_sender_id_width() {
 #[test]
 fn registration_provides_multicast_rekey_address() {
     let mut world = World::new(1);
-    assert_eq!(
-        world.member.memberships()[0].rekey_multicast_address(),
-        None
-    );
+    assert_eq!(world.member.memberships()[0].rekey_multicast_address(), None);
     world.run_until_registered();
     assert_eq!(
         world.member.memberships()[0].rekey_multicast_address(),

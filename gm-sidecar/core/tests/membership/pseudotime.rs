@@ -72,11 +72,7 @@ fn rekey_corrects_five_second_clock_skew() {
         world.run_for(seconds(100));
         // Simulate drift of the member's clock by shifting the group's clock.
         let start = &mut world.groups[0].start;
-        *start = if fast {
-            *start + seconds(5)
-        } else {
-            *start - seconds(5)
-        };
+        *start = if fast { *start + seconds(5) } else { *start - seconds(5) };
         assert!(error_ms(&world) > 4_900, "fast: {fast}");
         let datagrams = rekey(&mut world);
         world.deliver_rekey(&datagrams);
@@ -153,10 +149,7 @@ fn rejects_too_old_rekey_and_reports_timestamps() {
     let cause = format!(
         "rekey too old: created at pseudotime {created} ms, local pseudotime is {ours} ms, maximum age is 30000 ms"
     );
-    let rejected = MemberEventKind::RekeyRejected {
-        label: "too_old",
-        cause,
-    };
+    let rejected = MemberEventKind::RekeyRejected { label: "too_old", cause };
     assert!(world.events.contains(&rejected), "{:?}", world.events);
     assert_eq!(world.status().rekeys_refused.get("too_old"), Some(&1));
     // A retransmission of the rejected rekey is not acknowledged either.
@@ -190,10 +183,8 @@ fn anti_replay_settings_are_per_sa() {
     world.groups[0].teks[1].association = 2;
     world.run_until_registered();
     let shown = world.status().traffic_keys;
-    let shown: Vec<_> = shown
-        .iter()
-        .map(|key| (key.association, key.time_window_milliseconds))
-        .collect();
+    let shown: Vec<_> =
+        shown.iter().map(|key| (key.association, key.time_window_milliseconds)).collect();
     assert_eq!(shown, [(1, Some(5_000)), (2, None)]);
     let listed: Vec<_> = world
         .member

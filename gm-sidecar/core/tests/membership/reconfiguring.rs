@@ -43,13 +43,7 @@ fn reconfigure_with(
 ) -> ReconfigureOutcome {
     let now = world.now;
     let mut entropy = test_support::SeededEntropy::new(99);
-    world.member.reconfigure(
-        groups,
-        FailureMode::FailClosed,
-        allow_plaintext,
-        now,
-        &mut entropy,
-    )
+    world.member.reconfigure(groups, FailureMode::FailClosed, allow_plaintext, now, &mut entropy)
 }
 
 // GET VPN row 149
@@ -81,10 +75,7 @@ fn bypass_and_direction_changes_apply_without_registration() {
 fn the_same_settings_again_change_nothing() {
     let mut world = World::registered(1);
     world.member.take_changed_flag();
-    assert_eq!(
-        reconfigure(&mut world, vec![settings(7, 1)]),
-        ReconfigureOutcome::default()
-    );
+    assert_eq!(reconfigure(&mut world, vec![settings(7, 1)]), ReconfigureOutcome::default());
     assert!(!world.member.take_changed_flag());
 }
 
@@ -96,10 +87,7 @@ fn new_credentials_and_key_servers_wait_for_the_next_registration() {
     let mut new = settings(7, 2);
     new.credentials = Credentials::PreSharedKey(Secret::from_slice(b"renewed, and as good as old"));
     new.key_servers.reverse();
-    assert_eq!(
-        reconfigure(&mut world, vec![new]),
-        ReconfigureOutcome::default()
-    );
+    assert_eq!(reconfigure(&mut world, vec![new]), ReconfigureOutcome::default());
     world.run_for(seconds(60));
     assert_eq!(world.attempts.len(), attempts);
     // Force a new IKE SA, which must start with the first key server of the new list.
@@ -121,10 +109,7 @@ fn new_certificate_triggers_registration_and_keeps_keys() {
         signer: Arc::new(PrivateKey::from_pkcs8(&key).expect("a key")),
         trust_anchors: Arc::default(),
     });
-    assert_eq!(
-        reconfigure(&mut world, vec![new]),
-        ReconfigureOutcome::default()
-    );
+    assert_eq!(reconfigure(&mut world, vec![new]), ReconfigureOutcome::default());
     assert_eq!(world.spis(), [0x1700]);
     world.run_for(seconds(4));
     assert!(world.attempts.len() > attempts);
@@ -143,10 +128,7 @@ fn new_proposals_apply_to_next_registration() {
     assert_eq!(offered(&world), (3, Some(hybrid)));
     let mut new = settings(7, 1);
     new.proposals = vec![IkeProposal::from_key_exchange(KeyExchangeChoice::P384)];
-    assert_eq!(
-        reconfigure(&mut world, vec![new]),
-        ReconfigureOutcome::default()
-    );
+    assert_eq!(reconfigure(&mut world, vec![new]), ReconfigureOutcome::default());
     let now = world.now;
     world.member.memberships_mut()[0].force_reregistration(now, false);
     world.run_until_registered();
@@ -157,23 +139,13 @@ fn new_proposals_apply_to_next_registration() {
 #[test]
 fn new_nat_traversal_mode_applies_to_next_registration() {
     let mut world = World::registered(1);
-    let new = GroupSettings {
-        nat_traversal: NatTraversal::Required,
-        ..settings(7, 1)
-    };
-    assert_eq!(
-        reconfigure(&mut world, vec![new]),
-        ReconfigureOutcome::default()
-    );
+    let new = GroupSettings { nat_traversal: NatTraversal::Required, ..settings(7, 1) };
+    assert_eq!(reconfigure(&mut world, vec![new]), ReconfigureOutcome::default());
     let now = world.now;
     world.member.memberships_mut()[0].force_reregistration(now, false);
     world.run_until_registered();
     world.run_for(seconds(25));
-    assert_eq!(
-        world.keep_alives.len(),
-        2,
-        "the member registered on port 4500"
-    );
+    assert_eq!(world.keep_alives.len(), 2, "the member registered on port 4500");
 }
 
 #[test]
@@ -188,10 +160,7 @@ fn identity_change_triggers_registration_and_keeps_keys() {
     assert_eq!(world.attempts.len(), attempts + 1);
     assert!(world.has_event(|event| matches!(
         event,
-        MemberEventKind::RegistrationStarted {
-            reason: RegistrationReason::Reconfigured,
-            ..
-        }
+        MemberEventKind::RegistrationStarted { reason: RegistrationReason::Reconfigured, .. }
     )));
     assert_eq!(world.spis(), [0x1700]);
     assert_eq!(world.left.len(), 1, "the old identity left the group");
@@ -215,20 +184,12 @@ fn adding_group_at_runtime_does_not_block_traffic() {
     let result = reconfigure(&mut world, vec![settings(7, 1), settings(8, 1)]);
     assert_eq!(result.added, [8]);
     assert!(world.member.take_changed_flag());
-    assert!(
-        !world.member.is_failing_closed(),
-        "traffic of group 7 continues"
-    );
+    assert!(!world.member.is_failing_closed(), "traffic of group 7 continues");
     assert_eq!(world.spis(), [0x1700]);
     world.run_for(seconds(2));
     assert!(world.member.memberships()[1].is_registered());
     assert_eq!(world.spis(), [0x1700, 0x1800]);
-    assert_eq!(
-        world.member.memberships()[0]
-            .status(world.now)
-            .registrations,
-        1
-    );
+    assert_eq!(world.member.memberships()[0].status(world.now).registrations, 1);
 }
 
 // GET VPN row 36
@@ -265,10 +226,7 @@ fn group_added_before_first_registration_fails_closed() {
 #[test]
 fn removing_group_leaves_it_and_deletes_its_keys() {
     let mut world = World::registered_with_spare_group(1, 8);
-    let with_own_list = || GroupSettings {
-        bypass: vec![flow()],
-        ..settings(8, 1)
-    };
+    let with_own_list = || GroupSettings { bypass: vec![flow()], ..settings(8, 1) };
     reconfigure(&mut world, vec![settings(7, 1), with_own_list()]);
     world.run_for(seconds(2));
     let result = reconfigure(&mut world, vec![with_own_list()]);
@@ -276,10 +234,7 @@ fn removing_group_leaves_it_and_deletes_its_keys() {
     assert!(world.member.take_changed_flag());
     assert_eq!(world.spis(), [0x1800]);
     let plane = world.member.build_data_plane();
-    assert_eq!(
-        plane.associations[0].group, 0,
-        "group indices are renumbered"
-    );
+    assert_eq!(plane.associations[0].group, 0, "group indices are renumbered");
     let plan = world.member.build_traffic_plan();
     let origins: Vec<_> = plan.entries.iter().map(|entry| entry.origin).collect();
     assert_eq!(
@@ -289,11 +244,7 @@ fn removing_group_leaves_it_and_deletes_its_keys() {
     );
     world.run_for(seconds(1));
     assert_eq!(world.left.len(), 1);
-    assert_eq!(
-        world.status().registrations,
-        1,
-        "the other group is unaffected"
-    );
+    assert_eq!(world.status().registrations, 1, "the other group is unaffected");
 }
 
 #[test]
@@ -323,11 +274,7 @@ fn recreated_group_replaces_keys_and_keeps_rules() {
     world.groups[0].teks.clear();
     world.groups[0].add_tek(0x2000, now, seconds(3600));
     world.member.memberships_mut()[0].handle_group_recreated(now);
-    assert_eq!(
-        world.spis(),
-        [0x1700],
-        "the old key stays until the registration"
-    );
+    assert_eq!(world.spis(), [0x1700], "the old key stays until the registration");
     world.run_until_registered();
     assert_eq!(world.spis(), [0x2000]);
     assert_eq!(world.member.build_traffic_plan(), rules);
@@ -343,9 +290,5 @@ fn old_keys_expire_soon_if_recreated_group_rejects_member() {
     world.run_for(seconds(31));
     assert!(world.spis().is_empty());
     let plan = world.member.build_traffic_plan();
-    assert_eq!(
-        plan.entries.len(),
-        1,
-        "the policy stays, so protected traffic is dropped"
-    );
+    assert_eq!(plan.entries.len(), 1, "the policy stays, so protected traffic is dropped");
 }

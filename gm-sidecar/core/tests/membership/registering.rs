@@ -33,22 +33,15 @@ fn fails_closed_until_registered() {
     assert_eq!(status.sender_id, Some(0));
     assert_eq!(status.policy_revision, Some(3));
     assert_eq!(status.key_server, Some(server_address(0)));
-    assert_eq!(
-        status.key_server_identity.as_deref(),
-        Some("FQDN:ks-0.keyserver.getvpn")
-    );
+    assert_eq!(status.key_server_identity.as_deref(), Some("FQDN:ks-0.keyserver.getvpn"));
 }
 
 // GET VPN row 36
 #[test]
 fn a_member_that_fails_open_is_exposed_until_a_key_server_admits_it() {
     let mut world = World::new(1);
-    world.member = GroupMember::new(
-        vec![settings(7, 1)],
-        FailureMode::FailOpen,
-        Vec::new(),
-        world.now,
-    );
+    world.member =
+        GroupMember::new(vec![settings(7, 1)], FailureMode::FailOpen, Vec::new(), world.now);
     world.set_servers_up(false);
     world.run_for(seconds(30));
     let plan = world.member.build_traffic_plan();
@@ -79,10 +72,7 @@ fn fails_over_to_first_responding_key_server() {
     world.servers[1].up = false;
     world.run_until_registered();
     let tried: Vec<_> = world.attempts.iter().map(|(_, server)| *server).collect();
-    assert_eq!(
-        tried,
-        [server_address(0), server_address(1), server_address(2)]
-    );
+    assert_eq!(tried, [server_address(0), server_address(1), server_address(2)]);
     assert_eq!(world.status().key_server, Some(server_address(2)));
     assert!(
         world.now - world.start < seconds(4),
@@ -96,11 +86,7 @@ fn failed_rounds_back_off() {
     let mut world = World::new(1);
     world.set_servers_up(false);
     world.run_for(seconds(900));
-    let gaps: Vec<Duration> = world
-        .attempts
-        .windows(2)
-        .map(|pair| pair[1].0 - pair[0].0)
-        .collect();
+    let gaps: Vec<Duration> = world.attempts.windows(2).map(|pair| pair[1].0 - pair[0].0).collect();
     assert!(gaps.len() >= 8, "{gaps:?}");
     assert!(gaps[0] < seconds(12), "{gaps:?}");
     // Each delay has jitter, so check the mean of the capped delays.
@@ -152,10 +138,7 @@ fn failed_reregistration_keeps_keys_and_policy() {
     let mut world = World::registered(1);
     let plan = world.member.build_traffic_plan();
     assert!(!plan.closed && !plan.exposed);
-    let encrypted = FlowAction::Protect {
-        outbound: true,
-        inbound: true,
-    };
+    let encrypted = FlowAction::Protect { outbound: true, inbound: true };
     let treatments: Vec<_> = plan.entries.iter().map(|entry| entry.treatment).collect();
     assert_eq!(treatments, [encrypted]);
     world.set_servers_up(false);
@@ -176,10 +159,7 @@ fn fresh_registration_clears_state_and_fails_closed() {
     assert!(world.member.build_traffic_plan().closed);
     assert!(world.spis().is_empty());
     world.run_for(seconds(120));
-    assert!(
-        world.member.build_traffic_plan().closed,
-        "the member still fails closed"
-    );
+    assert!(world.member.build_traffic_plan().closed, "the member still fails closed");
     world.set_servers_up(true);
     world.run_until_registered();
     assert!(!world.member.build_traffic_plan().closed);
@@ -193,27 +173,18 @@ fn every_registration_grants_new_sender_id() {
     world.run_until_registered();
     assert_eq!(world.status().sender_id, Some(1));
     let plane = world.member.build_data_plane();
-    assert!(
-        plane
-            .associations
-            .iter()
-            .all(|sa| sa.sender_ids == [SenderId(1)])
-    );
+    assert!(plane.associations.iter().all(|sa| sa.sender_ids == [SenderId(1)]));
 }
 
 #[test]
 fn unknown_spi_registrations_are_rate_limited() {
     let mut world = World::registered(1);
-    let (local, peer) = (
-        "10.1.0.2".parse().expect("address"),
-        "10.1.0.9".parse().expect("address"),
-    );
+    let (local, peer) =
+        ("10.1.0.2".parse().expect("address"), "10.1.0.9".parse().expect("address"));
     let forge = |world: &mut World, times: u32, interval: Duration| {
         for _ in 0..times {
             let now = world.now;
-            world
-                .member
-                .handle_unknown_spi(now, Spi(0xbad), peer, local, &mut world.entropy);
+            world.member.handle_unknown_spi(now, Spi(0xbad), peer, local, &mut world.entropy);
             world.run_for(interval);
         }
     };
@@ -223,28 +194,18 @@ fn unknown_spi_registrations_are_rate_limited() {
     world.run_for(seconds(20));
     forge(&mut world, 120, seconds(1));
     let registrations = world.status().registrations;
-    assert!(
-        (2..=5).contains(&registrations),
-        "{registrations} in two minutes"
-    );
+    assert!((2..=5).contains(&registrations), "{registrations} in two minutes");
     // Addresses outside the group and known SPIs do not trigger a registration.
     world.run_for(seconds(1000));
     let outside = "192.0.2.1".parse().expect("address");
     let now = world.now;
-    world
-        .member
-        .handle_unknown_spi(now, Spi(0xbad), outside, local, &mut world.entropy);
-    world
-        .member
-        .handle_unknown_spi(now, Spi(0x1700), peer, local, &mut world.entropy);
+    world.member.handle_unknown_spi(now, Spi(0xbad), outside, local, &mut world.entropy);
+    world.member.handle_unknown_spi(now, Spi(0x1700), peer, local, &mut world.entropy);
     world.run_for(seconds(10));
     assert_eq!(world.status().registrations, registrations);
     assert!(world.has_event(|event| matches!(
         event,
-        MemberEventKind::RegistrationDue {
-            reason: RegistrationReason::UnknownSpi,
-            ..
-        }
+        MemberEventKind::RegistrationDue { reason: RegistrationReason::UnknownSpi, .. }
     )));
 }
 
@@ -281,10 +242,7 @@ fn sends_nat_keepalives_to_every_key_server() {
 #[test]
 fn sends_keepalives_to_key_server_configured_on_port_4500() {
     let key_server = SocketAddr::new(server_address(0).ip(), 4500);
-    let own = GroupSettings {
-        key_servers: vec![key_server],
-        ..settings(7, 1)
-    };
+    let own = GroupSettings { key_servers: vec![key_server], ..settings(7, 1) };
     let mut world = World::with_settings(vec![own], 1);
     world.run_until_registered();
     assert_eq!(world.status().key_server, Some(key_server));
@@ -295,14 +253,10 @@ fn sends_keepalives_to_key_server_configured_on_port_4500() {
 
 #[test]
 fn nat_traversal_setting_overrides_nat_detection() {
-    for (mode, nat_address, keep_alives) in [
-        (NatTraversal::Required, None, 2),
-        (NatTraversal::Disabled, Some("203.0.113.1:1"), 0),
-    ] {
-        let own = GroupSettings {
-            nat_traversal: mode,
-            ..settings(7, 1)
-        };
+    for (mode, nat_address, keep_alives) in
+        [(NatTraversal::Required, None, 2), (NatTraversal::Disabled, Some("203.0.113.1:1"), 0)]
+    {
+        let own = GroupSettings { nat_traversal: mode, ..settings(7, 1) };
         let mut world = World::with_settings(vec![own], 1);
         world.nat_address = nat_address.map(|text| text.parse().expect("address"));
         world.run_until_registered();

@@ -58,21 +58,14 @@ fn rejects_rekey_with_flipped_bit() {
     assert_eq!(world.status().rekeys_accepted, 0);
     assert!(rejected_count(&world, "integrity") > 100);
     world.deliver_rekey(&datagrams);
-    assert_eq!(
-        world.spis(),
-        [0x1700, 0x2000],
-        "the intact rekey is accepted"
-    );
+    assert_eq!(world.spis(), [0x1700, 0x2000], "the intact rekey is accepted");
 }
 
 #[test]
 fn authentic_but_unparsable_rekey_triggers_registration() {
     let mut world = World::registered(1);
     let extra = RekeyOptions {
-        deletes: vec![Delete::Data {
-            protocol: ProtocolId(9),
-            spis: vec![Spi(0x1700)],
-        }],
+        deletes: vec![Delete::Data { protocol: ProtocolId(9), spis: vec![Spi(0x1700)] }],
         ..RekeyOptions::default()
     };
     let datagrams = world.groups[0].rekey(world.now, &[], &extra);
@@ -80,10 +73,7 @@ fn authentic_but_unparsable_rekey_triggers_registration() {
     assert_eq!(rejected_count(&world, "unreadable"), 1);
     assert!(world.has_event(|event| matches!(
         event,
-        MemberEventKind::RegistrationDue {
-            reason: RegistrationReason::UnusableRekey,
-            ..
-        }
+        MemberEventKind::RegistrationDue { reason: RegistrationReason::UnusableRekey, .. }
     )));
     world.run_for(seconds(1));
     world.deliver_rekey(&datagrams);
@@ -112,13 +102,7 @@ fn rejects_replayed_rekey_and_reports_message_ids() {
             _ => None,
         })
         .collect();
-    assert_eq!(
-        causes,
-        [(
-            "replayed",
-            "replayed rekey: Message ID is 0, expected at least 2"
-        )]
-    );
+    assert_eq!(causes, [("replayed", "replayed rekey: Message ID is 0, expected at least 2")]);
     assert_eq!(rejected_count(&world, "replayed"), 1);
     assert_eq!(world.spis(), [0x1700, 0x2000, 0x3000]);
 }

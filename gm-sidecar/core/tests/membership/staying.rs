@@ -56,27 +56,17 @@ fn sender_without_sender_id_skips_new_sa_and_reregisters() {
     assert_eq!(world.spis(), [0x1700], "not installed");
     assert!(world.has_event(|event| matches!(
         event,
-        MemberEventKind::RegistrationDue {
-            reason: RegistrationReason::UnusableRekey,
-            ..
-        }
+        MemberEventKind::RegistrationDue { reason: RegistrationReason::UnusableRekey, .. }
     )));
     world.run_until_registered();
-    assert_eq!(
-        world.spis(),
-        [0x1700, 0x2000],
-        "the SA is installed once a Sender-ID is granted"
-    );
+    assert_eq!(world.spis(), [0x1700, 0x2000], "the SA is installed once a Sender-ID is granted");
     assert!(world.status().sender_id.is_some());
 
     // A receive-only member needs no Sender-ID.
     let world = rekeyed(MemberDirection::InboundOnly);
     assert_eq!(world.spis(), [0x1700, 0x2000]);
     assert_eq!(world.status().registrations, 1);
-    assert_eq!(
-        world.status().next_registration_seconds.map(|at| at > 60.0),
-        Some(true)
-    );
+    assert_eq!(world.status().next_registration_seconds.map(|at| at > 60.0), Some(true));
 }
 
 #[test]
@@ -93,9 +83,7 @@ fn rekey_signature_excludes_non_esp_marker() {
         for datagram in &datagrams {
             let (now, clock) = (world.now, world.wall_clock);
             let datagram = [marker, datagram].concat();
-            world
-                .member
-                .handle_datagram(now, clock, local, remote, &datagram, &mut world.entropy);
+            world.member.handle_datagram(now, clock, local, remote, &datagram, &mut world.entropy);
         }
         assert_eq!(world.status().rekeys_accepted, 1, "port {port}");
         assert_eq!(world.spis(), [0x1700, 0x2000], "port {port}");
@@ -113,10 +101,7 @@ fn without_a_rekey_sa_the_member_registers_again_when_the_ike_sa_is_gone() {
         let due = world.has_event(|event| {
             matches!(
                 event,
-                MemberEventKind::RegistrationDue {
-                    reason: RegistrationReason::NoRekeySa,
-                    ..
-                }
+                MemberEventKind::RegistrationDue { reason: RegistrationReason::NoRekeySa, .. }
             )
         });
         assert_eq!(due, !has_rekey_sa);
@@ -132,10 +117,7 @@ fn without_a_rekey_sa_the_member_notices_that_its_key_server_is_gone() {
     world.run_for(seconds(30));
     assert!(world.has_event(|event| matches!(
         event,
-        MemberEventKind::RegistrationDue {
-            reason: RegistrationReason::NoRekeySa,
-            ..
-        }
+        MemberEventKind::RegistrationDue { reason: RegistrationReason::NoRekeySa, .. }
     )));
     assert!(world.status().rekey_sa_remaining_seconds.is_none() && world.spis() == [0x1700]);
 }
@@ -174,19 +156,12 @@ fn stale_registration_response_does_not_undo_rekey() {
         assert_eq!(world.reported_spis.len(), 2, "the response is in flight");
         let activation = world.now + seconds(1);
         world.groups[0].add_tek(0x2000, activation, seconds(3600));
-        let extra = RekeyOptions {
-            new_rekey_sa,
-            ..RekeyOptions::default()
-        };
+        let extra = RekeyOptions { new_rekey_sa, ..RekeyOptions::default() };
         let datagrams = world.groups[0].rekey(world.now, &[0x2000], &extra);
         world.deliver_rekey(&datagrams);
         world.run_for(seconds(10));
         assert!(world.spis().contains(&0x2000), "{:x?}", world.spis());
-        assert_eq!(
-            world.status().registrations,
-            2,
-            "the member retried the registration"
-        );
+        assert_eq!(world.status().registrations, 2, "the member retried the registration");
         assert!(world.left.is_empty());
         let activation = world.now + seconds(1);
         world.groups[0].add_tek(0x3000, activation, seconds(3600));
@@ -205,10 +180,7 @@ fn accepts_state_of_key_servers_restored_from_backup() {
         for spi in [0x2000, 0x3000] {
             let activation = world.now + seconds(1);
             world.groups[0].add_tek(spi, activation, seconds(3600));
-            let extra = RekeyOptions {
-                new_rekey_sa,
-                ..RekeyOptions::default()
-            };
+            let extra = RekeyOptions { new_rekey_sa, ..RekeyOptions::default() };
             let datagrams = world.groups[0].rekey(world.now, &[spi], &extra);
             world.deliver_rekey(&datagrams);
         }
@@ -241,10 +213,7 @@ fn address_change_triggers_registration_and_keeps_keys() {
         let is_address_change = |event: &&MemberEventKind| {
             matches!(
                 event,
-                MemberEventKind::RegistrationDue {
-                    reason: RegistrationReason::AddressChanged,
-                    ..
-                }
+                MemberEventKind::RegistrationDue { reason: RegistrationReason::AddressChanged, .. }
             )
         };
         world.events.iter().filter(is_address_change).count()
@@ -269,11 +238,7 @@ fn address_change_triggers_registration_and_keeps_keys() {
     assert_eq!(world.spis(), [0x1700]);
     world.run_for(seconds(5));
     assert_eq!(world.status().registrations, 2);
-    assert_eq!(
-        world.attempts.len(),
-        2,
-        "the registration uses a new IKE SA"
-    );
+    assert_eq!(world.attempts.len(), 2, "the registration uses a new IKE SA");
     for _ in 0..3 {
         observe(&mut world, new);
     }

@@ -57,28 +57,15 @@ fn networks_by_spi(world: &World) -> Vec<(u32, String)> {
 #[test]
 fn rekey_adds_protected_flow_without_access_list() {
     let mut world = registered_world();
-    assert_eq!(
-        treatments(&world),
-        [(RuleOrigin::Group(7), PROTECT_BOTH); 2]
-    );
+    assert_eq!(treatments(&world), [(RuleOrigin::Group(7), PROTECT_BOTH); 2]);
     add_key_for(&mut world, 0x2000, [10, 3, 0, 0]);
     let now = world.now;
     let datagrams = world.groups[0].rekey(now, &[0x2000], &RekeyOptions::default());
     world.deliver_rekey(&datagrams);
     world.run_for(seconds(2));
-    assert_eq!(
-        treatments(&world),
-        [(RuleOrigin::Group(7), PROTECT_BOTH); 3]
-    );
-    let all = [
-        (0x1700, "10.1.0.0/16"),
-        (0x1800, "10.2.0.0/16"),
-        (0x2000, "10.3.0.0/16"),
-    ];
-    assert_eq!(
-        networks_by_spi(&world),
-        all.map(|(spi, flows)| (spi, flows.to_owned()))
-    );
+    assert_eq!(treatments(&world), [(RuleOrigin::Group(7), PROTECT_BOTH); 3]);
+    let all = [(0x1700, "10.1.0.0/16"), (0x1800, "10.2.0.0/16"), (0x2000, "10.3.0.0/16")];
+    assert_eq!(networks_by_spi(&world), all.map(|(spi, flows)| (spi, flows.to_owned())));
 }
 
 #[test]
@@ -114,15 +101,8 @@ fn new_flow_is_blocked_until_its_first_key_activates() {
     let group = RuleOrigin::Group(7);
     // Inbound plaintext is accepted for a while, because other members may not have received the
     // rekey yet.
-    let outbound_only = FlowAction::Protect {
-        outbound: true,
-        inbound: false,
-    };
-    let changing = [
-        (group, PROTECT_BOTH),
-        (group, PROTECT_BOTH),
-        (group, outbound_only),
-    ];
+    let outbound_only = FlowAction::Protect { outbound: true, inbound: false };
+    let changing = [(group, PROTECT_BOTH), (group, PROTECT_BOTH), (group, outbound_only)];
     assert_eq!(treatments(&world), changing);
     world.run_for(seconds(9));
     assert_eq!(treatments(&world), changing);
@@ -158,10 +138,7 @@ fn sas_with_equal_selectors_coexist_until_deleted() {
     world.run_for(seconds(5));
     assert_eq!(world.spis(), [0x1700, 0x1800, 0x2000]);
     let deletion = RekeyOptions {
-        deletes: vec![Delete::Data {
-            protocol: ProtocolId::ESP,
-            spis: vec![Spi(0x1700)],
-        }],
+        deletes: vec![Delete::Data { protocol: ProtocolId::ESP, spis: vec![Spi(0x1700)] }],
         ..RekeyOptions::default()
     };
     let datagrams = world.groups[0].rekey(world.now, &[], &deletion);
@@ -185,20 +162,14 @@ fn blocks_traffic_of_unsupported_policy() {
             world.member.memberships_mut()[0].force_reregistration(now, false);
         }
         world.run_for(seconds(2));
-        assert_eq!(
-            treatments(&world),
-            [(RuleOrigin::Group(7), PROTECT_BOTH); 3]
-        );
+        assert_eq!(treatments(&world), [(RuleOrigin::Group(7), PROTECT_BOTH); 3]);
         assert_eq!(world.spis(), [0x1700, 0x1800]);
         // A supported policy replaces the rejected policy and unblocks the flow.
         world.groups[0].teks.pop();
         world.member.memberships_mut()[0].force_reregistration(world.now, false);
         world.run_until_registered();
         world.run_for(seconds(2));
-        assert_eq!(
-            treatments(&world),
-            [(RuleOrigin::Group(7), PROTECT_BOTH); 2]
-        );
+        assert_eq!(treatments(&world), [(RuleOrigin::Group(7), PROTECT_BOTH); 2]);
     }
 }
 
@@ -212,23 +183,14 @@ fn replay_window_applies_only_to_single_sender_sa() {
     world.run_until_registered();
     let plane = world.member.build_data_plane();
     let sas = plane.associations.iter();
-    let counted: Vec<_> = sas
-        .map(|sa| (sa.spi.0, sa.key.sequence_numbering(), sa.anti_replay))
-        .collect();
+    let counted: Vec<_> =
+        sas.map(|sa| (sa.spi.0, sa.key.sequence_numbering(), sa.anti_replay)).collect();
     // The multi-sender SA has no replay window, because its senders may use IVs in any order.
     assert_eq!(
         counted,
         [
-            (
-                0x1700,
-                SequenceNumbering::PerSender,
-                AntiReplaySettings::NONE
-            ),
-            (
-                0x1800,
-                SequenceNumbering::Sequential,
-                AntiReplaySettings::COUNTER_BASED
-            )
+            (0x1700, SequenceNumbering::PerSender, AntiReplaySettings::NONE),
+            (0x1800, SequenceNumbering::Sequential, AntiReplaySettings::COUNTER_BASED)
         ]
     );
     // A new Sender-ID would not reset sequential sequence numbers, so the member must not

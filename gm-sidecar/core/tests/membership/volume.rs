@@ -42,10 +42,7 @@ fn observe(world: &mut World, packets: u64, bytes: u64) {
 
 fn early_switch_flags(world: &World) -> Vec<bool> {
     let ahead = |event: &MemberEventKind| match event {
-        MemberEventKind::VolumeNearlyUsed {
-            switches_early: ahead,
-            ..
-        } => Some(*ahead),
+        MemberEventKind::VolumeNearlyUsed { switches_early: ahead, .. } => Some(*ahead),
         _ => None,
     };
     world.events.iter().filter_map(ahead).collect()
@@ -66,38 +63,24 @@ fn nearly_exhausted_tek_is_reported_once_and_replaced_by_staged_tek() {
     observe(&mut world, 100, 100_000);
     world.run_for(seconds(100));
     observe(&mut world, 700, 700_000);
-    assert_eq!(
-        world.reported_spis,
-        [Vec::<u32>::new()],
-        "usage is below the soft limit"
-    );
+    assert_eq!(world.reported_spis, [Vec::<u32>::new()], "usage is below the soft limit");
     world.run_for(seconds(60));
     let now = world.now;
     observe(&mut world, 930, 930_000);
     assert_eq!(early_switch_flags(&world), [true]);
     assert!(world.has_event(|event| matches!(
         event,
-        MemberEventKind::RegistrationStarted {
-            reason: RegistrationReason::TrafficKeyVolume,
-            ..
-        }
+        MemberEventKind::RegistrationStarted { reason: RegistrationReason::TrafficKeyVolume, .. }
     )));
     assert_eq!(world.reported_spis, [vec![], vec![ACTIVE_SPI]]);
     let (_, stop, delete) = key_schedule(&world, ACTIVE_SPI);
     assert_eq!(stop, now, "the member switches to the staged TEK early");
-    assert!(
-        delete + seconds(1) >= deleted,
-        "other members may still use the old TEK"
-    );
+    assert!(delete + seconds(1) >= deleted, "other members may still use the old TEK");
     assert_eq!(key_schedule(&world, STAGED_SPI).0, now);
     for more in 1..10 {
         observe(&mut world, 940, 940_000 + more);
     }
-    assert_eq!(
-        world.reported_spis.len(),
-        2,
-        "the TEK is reported only once"
-    );
+    assert_eq!(world.reported_spis.len(), 2, "the TEK is reported only once");
     // The key server activates the successor for the whole group. This member keeps its earlier
     // activation time.
     let soon = world.now + seconds(2);
@@ -105,10 +88,7 @@ fn nearly_exhausted_tek_is_reported_once_and_replaced_by_staged_tek() {
     let datagrams = world.groups[0].rekey(world.now, &[STAGED_SPI], &RekeyOptions::default());
     world.deliver_rekey(&datagrams);
     assert_eq!(key_schedule(&world, STAGED_SPI).0, now);
-    assert!(
-        key_schedule(&world, ACTIVE_SPI).2 < soon + seconds(3),
-        "the deactivation delay"
-    );
+    assert!(key_schedule(&world, ACTIVE_SPI).2 < soon + seconds(3), "the deactivation delay");
 }
 
 #[test]
@@ -137,11 +117,7 @@ fn fast_sender_reports_early_enough_for_rekey() {
     let mut world = world_with_staged_tek(Some(1_000));
     observe(&mut world, 1, 1_000);
     observe(&mut world, 400, 400_000);
-    assert_eq!(
-        world.reported_spis.last(),
-        Some(&vec![ACTIVE_SPI]),
-        "1.6 s are left"
-    );
+    assert_eq!(world.reported_spis.last(), Some(&vec![ACTIVE_SPI]), "1.6 s are left");
 }
 
 #[test]

@@ -203,11 +203,7 @@ impl World {
     pub(crate) fn with_spare_group(servers: u8, group_id: u32) -> Self {
         let mut world = Self::new(servers);
         let mut group = Group::new(group_id, world.now);
-        group.add_tek(
-            0x1000 + group_id * 0x100,
-            world.now,
-            Duration::from_secs(3600),
-        );
+        group.add_tek(0x1000 + group_id * 0x100, world.now, Duration::from_secs(3600));
         world.groups.push(group);
         world
     }
@@ -383,25 +379,21 @@ impl World {
                     .iter_mut()
                     .find(|group| Identification::from_group_id(group.id) == request.group);
                 let result = match (server.rejection, group) {
-                    (Some(rejection), _) => server
-                        .responder
-                        .reject(self.now, handle, rejection, entropy),
+                    (Some(rejection), _) => {
+                        server.responder.reject(self.now, handle, rejection, entropy)
+                    }
                     (None, Some(group)) => {
                         let grant = group.grant(self.now);
                         server.responder.accept(self.now, handle, grant, entropy)
                     }
                     (None, None) => {
                         let rejection = RegistrationRejection::InvalidGroupId;
-                        server
-                            .responder
-                            .reject(self.now, handle, rejection, entropy)
+                        server.responder.reject(self.now, handle, rejection, entropy)
                     }
                 };
                 result.expect("an open request");
             }
-            responder::Event::Left {
-                identity, reason, ..
-            } => {
+            responder::Event::Left { identity, reason, .. } => {
                 self.left.push(identity);
                 self.leave_reasons.push(reason);
             }
@@ -422,8 +414,7 @@ impl World {
             destination: transmit.remote,
             payload: transmit.payload,
         };
-        self.in_flight
-            .insert((self.now + delay, self.serial), packet);
+        self.in_flight.insert((self.now + delay, self.serial), packet);
     }
 
     fn deliver(&mut self, packet: InFlightPacket) {
@@ -446,10 +437,7 @@ impl World {
             );
             return;
         }
-        let server = self
-            .servers
-            .iter_mut()
-            .find(|server| server.address.ip() == local.ip());
+        let server = self.servers.iter_mut().find(|server| server.address.ip() == local.ip());
         if let Some(server) = server.filter(|server| server.up) {
             server.received += 1;
             if let Ok(query) = rekey::time::parse(&packet.payload) {

@@ -12,10 +12,7 @@ where
 {
     fn seal(&self, nonce: &[u8; 12], associated: &[u8; 8], text: &mut [u8]) -> [u8; 16] {
         let nonce: &Nonce<C> = nonce.into();
-        self.0
-            .encrypt_inout_detached(nonce, associated, text.into())
-            .expect("short")
-            .into()
+        self.0.encrypt_inout_detached(nonce, associated, text.into()).expect("short").into()
     }
 
     fn open(
@@ -25,9 +22,7 @@ where
         text_and_icv: &mut [u8],
     ) -> Result<(), AuthenticationFailed> {
         let nonce: &Nonce<C> = nonce.into();
-        let (text, icv) = text_and_icv
-            .split_last_chunk_mut::<16>()
-            .ok_or(AuthenticationFailed)?;
+        let (text, icv) = text_and_icv.split_last_chunk_mut::<16>().ok_or(AuthenticationFailed)?;
         let icv: &Tag<C> = (&*icv).into();
         self.0
             .decrypt_inout_detached(nonce, associated, text.into(), icv)
@@ -41,12 +36,12 @@ pub(crate) struct RustCrypto;
 impl AeadProvider for RustCrypto {
     fn new_cipher(&self, key: &KeyMaterial) -> Box<dyn PacketAead> {
         match key.algorithm() {
-            Algorithm::Aes128Gcm => Box::new(Cipher(
-                aes_gcm::Aes128Gcm::new_from_slice(key.key()).expect("16 bytes"),
-            )),
-            Algorithm::Aes256Gcm => Box::new(Cipher(
-                aes_gcm::Aes256Gcm::new_from_slice(key.key()).expect("32 bytes"),
-            )),
+            Algorithm::Aes128Gcm => {
+                Box::new(Cipher(aes_gcm::Aes128Gcm::new_from_slice(key.key()).expect("16 bytes")))
+            }
+            Algorithm::Aes256Gcm => {
+                Box::new(Cipher(aes_gcm::Aes256Gcm::new_from_slice(key.key()).expect("32 bytes")))
+            }
             Algorithm::Aes256GcmPairs => unreachable!("only derived keys encrypt"),
             Algorithm::ChaCha20Poly1305 => unreachable!("tested with the libraries that have it"),
         }

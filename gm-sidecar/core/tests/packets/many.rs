@@ -21,18 +21,11 @@ fn udp_port_rule(port: u16, association: u16) -> Rule {
     let mut selector = selector([V4.0.into(), V4.0.into()], [V4.1.into(), V4.1.into()]);
     selector.protocol = Some(17);
     selector.destination_ports = port..=port;
-    Rule {
-        selector,
-        action: Action::Protect { association },
-    }
+    Rule { selector, action: Action::Protect { association } }
 }
 
 fn datagram_to(port: u16) -> Vec<u8> {
-    PacketSpec {
-        ports: (5000, port),
-        ..PacketSpec::default()
-    }
-    .build()
+    PacketSpec { ports: (5000, port), ..PacketSpec::default() }.build()
 }
 
 /// Asserts that exactly one packet was sent, removes it and returns its SPI.
@@ -73,10 +66,7 @@ fn each_flow_uses_sa_of_its_own_group() {
     member.install();
     assert_eq!(member.seal(&datagram_to(6001)), OutboundOutcome::Sealed(1));
     assert_eq!(take_sent_spi(&mut member), 0x2002);
-    assert_eq!(
-        member.seal(&datagram_to(5001)),
-        OutboundOutcome::Dropped(DropReason::NoPolicy)
-    );
+    assert_eq!(member.seal(&datagram_to(5001)), OutboundOutcome::Dropped(DropReason::NoPolicy));
 }
 
 // GET VPN row 116
@@ -99,15 +89,8 @@ fn each_association_uses_its_own_cipher() {
         assert_eq!(take_sent_spi(&mut member), spi);
         let esp_header = EspHeader::parse(&packet).expect("an ESP packet");
         let cipher = RustCrypto.new_cipher(key);
-        let opened = open(
-            cipher.as_ref(),
-            key.salt(),
-            &esp_header,
-            Family::V4,
-            false,
-            &mut packet,
-        )
-        .expect("the packet opens with its association's cipher");
+        let opened = open(cipher.as_ref(), key.salt(), &esp_header, Family::V4, false, &mut packet)
+            .expect("the packet opens with its association's cipher");
         assert_eq!(packet[opened.inner], plain);
     }
 }
@@ -143,10 +126,7 @@ fn ten_thousand_senders_share_one_sa_with_one_window_each() {
         sender.install();
         sender.seal(&packet);
         let (route, sealed, _) = sender.wire.bursts.pop().expect("sealed");
-        assert_eq!(
-            receiver.open(&outer_header(&route), &sealed),
-            Ok(packet.clone())
-        );
+        assert_eq!(receiver.open(&outer_header(&route), &sealed), Ok(packet.clone()));
     }
     // The receiver still has only one SA per IP version.
     assert_eq!(receiver.installed.security_associations().len(), 2);
@@ -166,11 +146,7 @@ fn a_multicast_packet_is_encrypted_once_however_many_receive_it() {
     let mut sender = Member::new(1, now);
     let mut receivers: Vec<Member> = (2..22).map(|number| Member::new(number, now)).collect();
     for id in 0..1000 {
-        let mut packet = PacketSpec {
-            id,
-            ..PacketSpec::default()
-        }
-        .build();
+        let mut packet = PacketSpec { id, ..PacketSpec::default() }.build();
         packet[16..20].copy_from_slice(&[239, 1, 1, 1]);
         put_u16(&mut packet, 10, 0);
         let sum = checksum(&[&packet[..20]]);
@@ -181,10 +157,7 @@ fn a_multicast_packet_is_encrypted_once_however_many_receive_it() {
         let (route, sealed, _) = sender.wire.bursts.last().cloned().expect("sealed");
         assert_eq!(route.destination, std::net::IpAddr::from([239, 1, 1, 1]));
         for receiver in &mut receivers {
-            assert_eq!(
-                receiver.open(&outer_header(&route), &sealed),
-                Ok(packet.clone())
-            );
+            assert_eq!(receiver.open(&outer_header(&route), &sealed), Ok(packet.clone()));
         }
     }
     assert_eq!(sender.wire.packets().len(), 1000);
@@ -205,19 +178,10 @@ fn packet_timestamp_follows_pseudotime() {
         let (_, mut packet, _) = member.wire.bursts.pop().expect("sealed");
         let esp_header = EspHeader::parse(&packet).expect("an ESP packet");
         let cipher = RustCrypto.new_cipher(&sa.key);
-        let opened = open(
-            cipher.as_ref(),
-            sa.key.salt(),
-            &esp_header,
-            Family::V4,
-            true,
-            &mut packet,
-        )
-        .expect("the packet opens");
+        let opened =
+            open(cipher.as_ref(), sa.key.salt(), &esp_header, Family::V4, true, &mut packet)
+                .expect("the packet opens");
         stamps.push(opened.pseudotime.expect("a stamp"));
     }
-    assert_eq!(
-        stamps,
-        [1_000_000, 1_000_001, 1_000_251, 1_001_251, 1_061_251]
-    );
+    assert_eq!(stamps, [1_000_000, 1_000_001, 1_000_251, 1_001_251, 1_061_251]);
 }

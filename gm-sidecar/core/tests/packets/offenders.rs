@@ -51,17 +51,11 @@ fn replay_is_attributed_to_inner_source_despite_spoofed_outer_source() {
     let (mut sender, mut receiver) = (Member::new(5, now), Member::new(2, now));
     let (outer, packet) = sealed_by(&mut sender);
     receiver.open(&outer, &packet).expect("new");
-    let forged = OuterHeader {
-        source: [192, 0, 2, 1].into(),
-        ..outer
-    };
+    let forged = OuterHeader { source: [192, 0, 2, 1].into(), ..outer };
     for outer in [outer, forged] {
         assert_eq!(
             expect_rejection(&mut receiver, &outer, &packet),
-            (
-                DropReason::Replayed,
-                Some((InboundDropReason::Replayed, SenderId(5)))
-            )
+            (DropReason::Replayed, Some((InboundDropReason::Replayed, SenderId(5))))
         );
     }
 }
@@ -70,15 +64,11 @@ fn replay_is_attributed_to_inner_source_despite_spoofed_outer_source() {
 fn time_window_violation_reports_sender_and_direction() {
     let now = Instant::now();
     let window = Duration::from_secs(5);
-    for (milliseconds, offence) in [
-        (994_999, InboundDropReason::TooOld),
-        (1_005_001, InboundDropReason::TooNew),
-    ] {
+    for (milliseconds, offence) in
+        [(994_999, InboundDropReason::TooOld), (1_005_001, InboundDropReason::TooNew)]
+    {
         let (mut sender, mut receiver) = (Member::new(5, now), Member::new(2, now));
-        sender.plane.groups[0].pseudotime = Some(Pseudotime {
-            at: now,
-            milliseconds,
-        });
+        sender.plane.groups[0].pseudotime = Some(Pseudotime { at: now, milliseconds });
         for member in [&mut sender, &mut receiver] {
             member.reinstall_sas(|sa| {
                 sa.anti_replay = AntiReplaySettings::time_and_counter_based(window)
@@ -117,11 +107,7 @@ fn packet_behind_a_priority_queue_is_accepted_once() {
     let now = Instant::now();
     let (mut sender, mut receiver) = (Member::new(5, now), Member::new(2, now));
     let (outer, delayed) = sealed_by(&mut sender);
-    let voice = PacketSpec {
-        class: 46 << 2,
-        ..PacketSpec::default()
-    }
-    .build();
+    let voice = PacketSpec { class: 46 << 2, ..PacketSpec::default() }.build();
     for _ in 0..5000 {
         sender.seal(&voice);
     }
@@ -130,14 +116,8 @@ fn packet_behind_a_priority_queue_is_accepted_once() {
     receiver.open(&outer, &delayed).expect("late but new");
     // The outer DSCP is not authenticated, so it must not select another window.
     for traffic_class in [0, 10 << 2, 46 << 2] {
-        let outer = OuterHeader {
-            traffic_class,
-            ..outer
-        };
-        assert_eq!(
-            expect_rejection(&mut receiver, &outer, &delayed).0,
-            DropReason::Replayed
-        );
+        let outer = OuterHeader { traffic_class, ..outer };
+        assert_eq!(expect_rejection(&mut receiver, &outer, &delayed).0, DropReason::Replayed);
     }
 }
 
@@ -158,20 +138,11 @@ fn packets_with_linux_ivs_are_accepted_once() {
             let mut nonce = [1; 12];
             nonce[4..].copy_from_slice(&iv);
             let sealed = cipher
-                .encrypt(
-                    &nonce.into(),
-                    Payload {
-                        msg: &plaintext,
-                        aad: &header,
-                    },
-                )
+                .encrypt(&nonce.into(), Payload { msg: &plaintext, aad: &header })
                 .expect("sealed");
             let packet = [&header, &iv[..], &sealed].concat();
             receiver.open(&outer, &packet).expect("new");
-            assert_eq!(
-                expect_rejection(&mut receiver, &outer, &packet).0,
-                DropReason::Replayed
-            );
+            assert_eq!(expect_rejection(&mut receiver, &outer, &packet).0, DropReason::Replayed);
         }
     }
 }

@@ -81,11 +81,7 @@ impl PacketSpec {
         upper.extend(&self.payload);
         let protocol = if self.tcp { 6 } else { 17 };
         let length = (upper.len() as u32).to_be_bytes();
-        let addresses = if self.v6 {
-            [v6(1), v6(2)].concat()
-        } else {
-            [V4.0, V4.1].concat()
-        };
+        let addresses = if self.v6 { [v6(1), v6(2)].concat() } else { [V4.0, V4.1].concat() };
         let mut sum = checksum(&[&addresses, &length, &[0, 0, 0, protocol], &upper]);
         if sum == 0 && !self.tcp {
             sum = 0xffff;
@@ -101,14 +97,7 @@ impl PacketSpec {
             let mut head = vec![0x45, self.class];
             head.extend(((20 + upper.len()) as u16).to_be_bytes());
             head.extend(self.id.to_be_bytes());
-            head.extend([
-                if self.dont_fragment { 0x40 } else { 0 },
-                0,
-                64,
-                protocol,
-                0,
-                0,
-            ]);
+            head.extend([if self.dont_fragment { 0x40 } else { 0 }, 0, 64, protocol, 0, 0]);
             head.extend(addresses);
             let sum = checksum(&[&head]);
             put_u16(&mut head, 10, sum);

@@ -51,10 +51,7 @@ fn members(algorithm: Algorithm) -> [Member; 3] {
     let now = Instant::now();
     [1, 2, 3].map(|number| {
         let mut member = Member::new(number.into(), now);
-        member
-            .plane
-            .pair_associations
-            .extend((algorithm == PAIRS).then_some((0, 1)));
+        member.plane.pair_associations.extend((algorithm == PAIRS).then_some((0, 1)));
         member.reinstall_sas(|it| it.key = tek(algorithm));
         update(&mut member, &roster(number));
         member
@@ -74,12 +71,7 @@ fn deliver_last(from: &Member, to: &mut Member) -> Result<Vec<u8>, DropReason> {
 }
 
 fn datagram(port: u16, payload: &[u8]) -> Vec<u8> {
-    PacketSpec {
-        ports: (5000, port),
-        payload: payload.to_vec(),
-        ..PacketSpec::default()
-    }
-    .build()
+    PacketSpec { ports: (5000, port), payload: payload.to_vec(), ..PacketSpec::default() }.build()
 }
 
 fn secret() -> Vec<u8> {
@@ -113,10 +105,7 @@ fn add_group_key(member: &mut Member, sender: u32, group: usize) {
     let mut sa = association(0x4002, Family::V4, sender, member.now);
     (sa.group, sa.association) = (group, 2);
     member.plane.associations.push(Arc::new(sa));
-    let (mut rule, mut other) = (
-        protect_all_rules().remove(0),
-        member.plane.groups[0].clone(),
-    );
+    let (mut rule, mut other) = (protect_all_rules().remove(0), member.plane.groups[0].clone());
     (rule.action, other.group_id, other.rules) =
         (Action::Protect { association: 2 }, 2, Vec::new());
     member.plane.groups.push(other);
@@ -128,27 +117,15 @@ fn add_group_key(member: &mut Member, sender: u32, group: usize) {
 fn keys_and_packets_equal_the_published_vectors() {
     let page = include_str!("../../../../docs/reference/pair-keys.md");
     let vector = |name: &str| {
-        let text = page
-            .lines()
-            .rev()
-            .find_map(|it| it.strip_prefix(&format!("{name:8} = ")));
+        let text = page.lines().rev().find_map(|it| it.strip_prefix(&format!("{name:8} = ")));
         hex::decode(text.expect(name)).expect("hex")
     };
     let bytes = |key: KeyMaterial| [key.key(), &key.salt()].concat();
     let (a, b) = (private(1).public(), private(2).public());
-    assert_eq!(
-        [a.0.to_vec(), b.0.to_vec()],
-        ["public A", "public B"].map(vector)
-    );
+    assert_eq!([a.0.to_vec(), b.0.to_vec()], ["public A", "public B"].map(vector));
     let shared = private(2).agree(&a).expect("a valid point");
-    assert_eq!(
-        bytes(group_secret().pair_key(&shared, &a, &b)),
-        vector("A to B")
-    );
-    assert_eq!(
-        bytes(group_secret().pair_key(&shared, &b, &a)),
-        vector("B to A")
-    );
+    assert_eq!(bytes(group_secret().pair_key(&shared, &a, &b)), vector("A to B"));
+    assert_eq!(bytes(group_secret().pair_key(&shared, &b, &a)), vector("B to A"));
     assert_eq!(bytes(group_secret().hello_key()), vector("hello"));
     let [mut from, mut to, _] = members(PAIRS);
     assert_eq!(send(&mut from, &mut to, &vector("inner")), Ok(()));
@@ -198,13 +175,7 @@ fn only_hellos_pass_without_a_valid_key() {
         Some(PublicKey(bytes))
     };
     // No point has x = 1, and the last x is beyond the field.
-    for key in [
-        None,
-        point(0, 0, 0),
-        point(4, 1, 1),
-        point(2, 0, 1),
-        point(3, 0xff, 0xff),
-    ] {
+    for key in [None, point(0, 0, 0), point(4, 1, 1), point(2, 0, 1), point(3, 0xff, 0xff)] {
         let [mut from, mut to, _] = members(PAIRS);
         assert_eq!(send(&mut from, &mut to, &secret()), Ok(()));
         for (own, peer) in [(2, 1), (1, 2)] {
@@ -212,10 +183,7 @@ fn only_hellos_pass_without_a_valid_key() {
             set_key(&mut peers, peer, key);
             update(if own == 1 { &mut from } else { &mut to }, &peers);
             assert_eq!(send(&mut from, &mut to, &datagram(HELLO_PORT, b"")), Ok(()));
-            assert_eq!(
-                send(&mut from, &mut to, &secret()),
-                Err(DropReason::NoPeerKey)
-            );
+            assert_eq!(send(&mut from, &mut to, &secret()), Err(DropReason::NoPeerKey));
         }
         assert_eq!(from.wire.packets().len(), 4);
     }
@@ -249,10 +217,7 @@ fn a_member_cannot_send_as_another() {
                     .expect("a key")
             });
             for packet in forgeries() {
-                assert_eq!(
-                    send(&mut attacker, &mut to, &packet).is_ok(),
-                    algorithm == GROUP
-                );
+                assert_eq!(send(&mut attacker, &mut to, &packet).is_ok(), algorithm == GROUP);
                 // The attacker's own address as the outer source selects its key.
                 attacker.wire.bursts.last_mut().expect("sent").0.source = [10, 0, 0, 3].into();
                 assert!(deliver_last(&attacker, &mut to).is_err());
@@ -301,10 +266,7 @@ fn expired_pair_keys_do_not_fall_back_to_another_rule() {
     let [mut from, mut to, _] = members(PAIRS);
     from.plane.associations.clear();
     add_group_key(&mut from, 1, 0);
-    assert_eq!(
-        send(&mut from, &mut to, &secret()),
-        Err(DropReason::NoSecurityAssociation)
-    );
+    assert_eq!(send(&mut from, &mut to, &secret()), Err(DropReason::NoSecurityAssociation));
 }
 
 #[test]
@@ -324,10 +286,7 @@ fn a_member_cannot_advance_or_evict_the_replay_window_of_another() {
             }
         };
         attack(&mut to, 1);
-        assert_eq!(
-            send(&mut from, &mut to, &datagram(HELLO_PORT, b"")),
-            expected
-        );
+        assert_eq!(send(&mut from, &mut to, &datagram(HELLO_PORT, b"")), expected);
         assert_eq!(send(&mut from, &mut to, &secret()), expected);
         (10..600).for_each(|sender| attack(&mut to, sender));
         assert_eq!(deliver_last(&from, &mut to).is_ok(), algorithm == GROUP);
@@ -353,16 +312,9 @@ fn deriving_a_key_again_resets_neither_nonces_nor_replay_windows() {
 #[test]
 fn a_gateway_proves_its_network() {
     let ([mut gateway, mut to, mut attacker], mut peers) = (members(PAIRS), roster(2));
-    peers.set(
-        1,
-        "10.0.7.0/24".parse().expect("a network"),
-        Some(private(1).public()),
-    );
+    peers.set(1, "10.0.7.0/24".parse().expect("a network"), Some(private(1).public()));
     update(&mut to, &peers);
     let packet = edit(secret(), 14, 0x0709);
     assert_eq!(send(&mut gateway, &mut to, &packet), Ok(()));
-    assert_eq!(
-        send(&mut attacker, &mut to, &packet),
-        Err(DropReason::AuthenticationFailed)
-    );
+    assert_eq!(send(&mut attacker, &mut to, &packet), Err(DropReason::AuthenticationFailed));
 }

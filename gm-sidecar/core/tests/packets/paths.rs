@@ -32,16 +32,10 @@ fn address(text: &str) -> IpAddr {
 fn parses_icmp_errors_from_linux() {
     let read = |text| IcmpPacketTooBig::parse(&decode_hex(text)).expect("a report");
     let v4 = read(LINUX_V4);
-    assert_eq!(
-        (v4.source, v4.destination),
-        (address("10.1.101.2"), address("10.1.102.4"))
-    );
+    assert_eq!((v4.source, v4.destination), (address("10.1.101.2"), address("10.1.102.4")));
     assert_eq!((v4.encapsulation, v4.mtu), (Encapsulation::Udp, 1400));
     let v6 = read(LINUX_V6);
-    assert_eq!(
-        (v6.source, v6.destination),
-        (address("fd00:1:101::4"), address("fd00:1:102::4"))
-    );
+    assert_eq!((v6.source, v6.destination), (address("fd00:1:101::4"), address("fd00:1:102::4")));
     assert_eq!((v6.encapsulation, v6.mtu), (Encapsulation::Udp, 1400));
     for text in [LINUX_V4, LINUX_V6] {
         let report = decode_hex(text);
@@ -62,28 +56,11 @@ fn parses_icmp_errors_from_linux() {
 fn too_big_error(member: &Member, mtu: usize) -> Vec<u8> {
     let (route, burst, _) = member.wire.bursts.last().expect("sent");
     let udp = route.encapsulation == Encapsulation::Udp;
-    let mut upper = if udp {
-        vec![0x11, 0x94, 0x11, 0x94, 0, 0, 0, 0]
-    } else {
-        Vec::new()
-    };
+    let mut upper = if udp { vec![0x11, 0x94, 0x11, 0x94, 0, 0, 0, 0] } else { Vec::new() };
     upper.extend(burst);
     let mut packet = match (route.source, route.destination) {
         (IpAddr::V4(source), IpAddr::V4(destination)) => {
-            let mut head = vec![
-                0x45,
-                0,
-                0,
-                0,
-                0,
-                0,
-                0x40,
-                0,
-                64,
-                if udp { 17 } else { 50 },
-                0,
-                0,
-            ];
+            let mut head = vec![0x45, 0, 0, 0, 0, 0, 0x40, 0, 64, if udp { 17 } else { 50 }, 0, 0];
             head.extend([source.octets(), destination.octets()].concat());
             put_u16(&mut head, 2, (20 + upper.len()) as u16);
             let sum = checksum(&[&head]);
@@ -107,11 +84,7 @@ fn too_big_error(member: &Member, mtu: usize) -> Vec<u8> {
 }
 
 fn large_packet(v6: bool) -> PacketSpec {
-    PacketSpec {
-        v6,
-        payload: vec![3; 1350],
-        ..PacketSpec::default()
-    }
+    PacketSpec { v6, payload: vec![3; 1350], ..PacketSpec::default() }
 }
 
 #[test]
@@ -132,14 +105,8 @@ fn accepts_only_icmp_errors_that_quote_own_packet() {
             );
 
             let forged = [
-                IcmpPacketTooBig {
-                    spi: Spi(parsed.spi.0 + 1),
-                    ..parsed
-                },
-                IcmpPacketTooBig {
-                    iv: Some([0, 0, 9, 0, 0, 0, 0, 1]),
-                    ..parsed
-                },
+                IcmpPacketTooBig { spi: Spi(parsed.spi.0 + 1), ..parsed },
+                IcmpPacketTooBig { iv: Some([0, 0, 9, 0, 0, 0, 0, 1]), ..parsed },
                 IcmpPacketTooBig {
                     encapsulation: match encapsulation {
                         Encapsulation::Udp => Encapsulation::Raw,
@@ -148,11 +115,7 @@ fn accepts_only_icmp_errors_that_quote_own_packet() {
                     ..parsed
                 },
             ];
-            assert!(
-                !forged
-                    .iter()
-                    .any(|report| report.matches_own_traffic(&member.installed))
-            );
+            assert!(!forged.iter().any(|report| report.matches_own_traffic(&member.installed)));
             // A router may truncate the quote before the IV.
             assert!(IcmpPacketTooBig { iv: None, ..parsed }.matches_own_traffic(&member.installed));
             member.reinstall_sas(|sa| {
@@ -190,25 +153,14 @@ fn reports_inner_mtu_to_sender_and_splits_tcp_immediately() {
     for v6 in [false, true] {
         let mut member = member();
         let destination = if v6 { address("fd77::2") } else { V4.1.into() };
-        member
-            .outbound
-            .learn_path_mtu(destination, 1380, member.now);
+        member.outbound.learn_path_mtu(destination, 1380, member.now);
         let datagram = large_packet(v6).build();
-        assert_eq!(
-            member.seal(&datagram),
-            OutboundOutcome::Dropped(DropReason::TooBig)
-        );
-        let segment = PacketSpec {
-            tcp: true,
-            ..large_packet(v6)
-        };
+        assert_eq!(member.seal(&datagram), OutboundOutcome::Dropped(DropReason::TooBig));
+        let segment = PacketSpec { tcp: true, ..large_packet(v6) };
         assert_eq!(member.seal(&segment.build()), OutboundOutcome::Sealed(2));
         let pieces = decrypt_sent(&member);
         let headers = if v6 { 60 } else { 40 };
-        let payload: Vec<u8> = pieces
-            .iter()
-            .flat_map(|piece| piece[headers..].to_vec())
-            .collect();
+        let payload: Vec<u8> = pieces.iter().flat_map(|piece| piece[headers..].to_vec()).collect();
         assert_eq!(payload, segment.payload);
         // Both ICMP errors report the inner MTU, which equals the size of the first TCP segment.
         assert_eq!(member.wire.replies.len(), 2);
@@ -222,17 +174,10 @@ fn reports_inner_mtu_to_sender_and_splits_tcp_immediately() {
 #[test]
 fn signed_or_corrupt_tcp_is_not_split() {
     let mut member = member();
-    member
-        .outbound
-        .learn_path_mtu(V4.1.into(), 1300, member.now);
-    let plain = PacketSpec {
-        tcp: true,
-        ..large_packet(false)
-    };
-    let signed = |kind| PacketSpec {
-        options: [&[1, 1, kind, 18][..], &[7; 16]].concat(),
-        ..plain.clone()
-    };
+    member.outbound.learn_path_mtu(V4.1.into(), 1300, member.now);
+    let plain = PacketSpec { tcp: true, ..large_packet(false) };
+    let signed =
+        |kind| PacketSpec { options: [&[1, 1, kind, 18][..], &[7; 16]].concat(), ..plain.clone() };
     let too_big = OutboundOutcome::Dropped(DropReason::TooBig);
     assert_eq!(member.seal(&signed(19).build()), too_big);
     assert_eq!(member.seal(&signed(29).build()), too_big);
@@ -247,12 +192,7 @@ fn detects_black_hole_from_retransmissions() {
     for v6 in [false, true] {
         let mut member = member();
         let segment = |number: u32| {
-            PacketSpec {
-                tcp: true,
-                sequence: 1350 * number,
-                ..large_packet(v6)
-            }
-            .build()
+            PacketSpec { tcp: true, sequence: 1350 * number, ..large_packet(v6) }.build()
         };
         let mut send = |after, number| {
             member.now += Duration::from_millis(after);
@@ -262,19 +202,11 @@ fn detects_black_hole_from_retransmissions() {
             assert_eq!(send(0, number), OutboundOutcome::Sealed(1));
         }
         assert_eq!(send(200, 0), OutboundOutcome::Sealed(1));
-        assert_eq!(
-            send(400, 0),
-            OutboundOutcome::Sealed(2),
-            "the segment is split"
-        );
+        assert_eq!(send(400, 0), OutboundOutcome::Sealed(2), "the segment is split");
         assert_eq!(send(1, 10), OutboundOutcome::Sealed(1));
         assert_eq!(send(200, 1), OutboundOutcome::Sealed(2));
         let reply = &member.wire.replies[0];
-        assert_eq!(
-            reply[if v6 { 6 } else { 9 }],
-            if v6 { 58 } else { 1 },
-            "ICMP"
-        );
+        assert_eq!(reply[if v6 { 6 } else { 9 }], if v6 { 58 } else { 1 }, "ICMP");
     }
 }
 
@@ -286,14 +218,8 @@ fn outer_df_follows_inner_df_except_for_pmtu_probes() {
         member.seal(&plan.build());
         member.wire.bursts.pop().expect("sent").0.dont_fragment
     };
-    let without_df = PacketSpec {
-        dont_fragment: false,
-        ..large_packet(false)
-    };
-    let small = PacketSpec {
-        dont_fragment: false,
-        ..PacketSpec::default()
-    };
+    let without_df = PacketSpec { dont_fragment: false, ..large_packet(false) };
+    let small = PacketSpec { dont_fragment: false, ..PacketSpec::default() };
     assert!(sets_df(&large_packet(false), 0) && sets_df(&large_packet(true), 0));
     assert!(!sets_df(&small, 0));
     assert!(
@@ -302,8 +228,5 @@ fn outer_df_follows_inner_df_except_for_pmtu_probes() {
     );
     assert!(sets_df(&without_df, 0));
     assert!((0..100).all(|_| !sets_df(&without_df, 0)));
-    assert_eq!(
-        [9, 1, 1].map(|after| sets_df(&without_df, after)),
-        [false, true, false]
-    );
+    assert_eq!([9, 1, 1].map(|after| sets_df(&without_df, after)), [false, true, false]);
 }

@@ -26,10 +26,7 @@ struct MemberPair {
 impl MemberPair {
     fn new() -> Self {
         let now = Instant::now();
-        Self {
-            sender: Member::new(1, now),
-            receiver: Member::new(2, now),
-        }
+        Self { sender: Member::new(1, now), receiver: Member::new(2, now) }
     }
 
     fn with_sa_settings(change: impl Fn(&mut gm_core::data_plane::SecurityAssociation)) -> Self {
@@ -61,10 +58,7 @@ fn rejects_replays_but_accepts_reordering() {
     let packets: Vec<_> = (0..10).map(|_| pair.seal(&PacketSpec::default())).collect();
     for at in [3, 1, 9, 0, 8] {
         assert!(pair.receiver.open(&packets[at].0, &packets[at].1).is_ok());
-        assert_eq!(
-            pair.receiver.open(&packets[at].0, &packets[at].1),
-            Err(DropReason::Replayed)
-        );
+        assert_eq!(pair.receiver.open(&packets[at].0, &packets[at].1), Err(DropReason::Replayed));
     }
 }
 
@@ -74,13 +68,8 @@ fn replay_window_survives_data_plane_update() {
     let (outer, packet) = pair.seal(&PacketSpec::default());
     assert!(pair.receiver.open(&outer, &packet).is_ok());
     pair.receiver.reinstall_sas(|_| {});
-    pair.receiver
-        .inbound
-        .prune_replay_windows(&pair.receiver.installed);
-    assert_eq!(
-        pair.receiver.open(&outer, &packet),
-        Err(DropReason::Replayed)
-    );
+    pair.receiver.inbound.prune_replay_windows(&pair.receiver.installed);
+    assert_eq!(pair.receiver.open(&outer, &packet), Err(DropReason::Replayed));
 }
 
 #[test]
@@ -105,10 +94,7 @@ fn a_forged_packet_does_not_move_the_window() {
     let mut pair = MemberPair::new();
     let (outer, mut packet) = pair.seal(&PacketSpec::default());
     packet[12..16].copy_from_slice(&[0xff; 4]); // a counter far ahead
-    assert_eq!(
-        pair.receiver.open(&outer, &packet),
-        Err(DropReason::AuthenticationFailed)
-    );
+    assert_eq!(pair.receiver.open(&outer, &packet), Err(DropReason::AuthenticationFailed));
     assert!(pair.round_trip(&PacketSpec::default()).is_ok());
 }
 
@@ -129,13 +115,7 @@ fn three_senders_on_one_key_do_not_disturb_each_other() {
         let mut senders: Vec<_> = (1..=3).map(member).collect();
         for round in 0..100 {
             for sender in &mut senders {
-                sender.seal(
-                    &PacketSpec {
-                        id: round,
-                        ..PacketSpec::default()
-                    }
-                    .build(),
-                );
+                sender.seal(&PacketSpec { id: round, ..PacketSpec::default() }.build());
                 let (route, packet, _) = sender.wire.bursts.pop().expect("sealed");
                 assert!(receiver.open(&outer_header(&route), &packet).is_ok());
             }
@@ -155,26 +135,14 @@ fn time_window_bounds_are_inclusive() {
         (ours + 5000, None),
         (ours + 5001, Some(DropReason::OutsideTimeWindow)),
     ] {
-        let mut pair = MemberPair {
-            sender: Member::new(1, start),
-            receiver: Member::new(2, start),
-        };
-        let protection = AntiReplaySettings {
-            time_window: Some(window),
-            sender_window: false,
-        };
-        pair.sender.plane.groups[0].pseudotime = Some(Pseudotime {
-            at: start,
-            milliseconds: theirs,
-        });
+        let mut pair =
+            MemberPair { sender: Member::new(1, start), receiver: Member::new(2, start) };
+        let protection = AntiReplaySettings { time_window: Some(window), sender_window: false };
+        pair.sender.plane.groups[0].pseudotime =
+            Some(Pseudotime { at: start, milliseconds: theirs });
         pair.sender.reinstall_sas(|sa| sa.anti_replay = protection);
-        pair.receiver
-            .reinstall_sas(|sa| sa.anti_replay = protection);
-        assert_eq!(
-            pair.round_trip(&PacketSpec::default()).err(),
-            expected,
-            "sent at {theirs}"
-        );
+        pair.receiver.reinstall_sas(|sa| sa.anti_replay = protection);
+        assert_eq!(pair.round_trip(&PacketSpec::default()).err(), expected, "sent at {theirs}");
     }
 }
 
@@ -182,10 +150,8 @@ fn time_window_bounds_are_inclusive() {
 #[test]
 fn rejects_captured_packet_after_time_window() {
     let mut pair = MemberPair::with_sa_settings(|sa| {
-        sa.anti_replay = AntiReplaySettings {
-            time_window: Some(Duration::from_secs(5)),
-            sender_window: false,
-        };
+        sa.anti_replay =
+            AntiReplaySettings { time_window: Some(Duration::from_secs(5)), sender_window: false };
     });
     let (outer, packet) = pair.seal(&PacketSpec::default());
     assert!(pair.receiver.open(&outer, &packet).is_ok());
@@ -195,10 +161,7 @@ fn rejects_captured_packet_after_time_window() {
         "the time window alone does not detect duplicates"
     );
     pair.receiver.now += Duration::from_millis(1);
-    assert_eq!(
-        pair.receiver.open(&outer, &packet),
-        Err(DropReason::OutsideTimeWindow)
-    );
+    assert_eq!(pair.receiver.open(&outer, &packet), Err(DropReason::OutsideTimeWindow));
 }
 
 #[test]
@@ -212,14 +175,9 @@ fn pseudotime_header_presence_must_match_sa() {
                 AntiReplaySettings::COUNTER_BASED
             }
         };
-        pair.sender
-            .reinstall_sas(|sa| sa.anti_replay = protection(sends));
-        pair.receiver
-            .reinstall_sas(|sa| sa.anti_replay = protection(expects));
-        assert_eq!(
-            pair.round_trip(&PacketSpec::default()),
-            Err(DropReason::DelayHeader)
-        );
+        pair.sender.reinstall_sas(|sa| sa.anti_replay = protection(sends));
+        pair.receiver.reinstall_sas(|sa| sa.anti_replay = protection(expects));
+        assert_eq!(pair.round_trip(&PacketSpec::default()), Err(DropReason::DelayHeader));
     }
 }
 
@@ -229,22 +187,13 @@ fn outer_and_inner_addresses_must_agree() {
     let (outer, packet) = pair.seal(&PacketSpec::default());
     let elsewhere = [10, 0, 0, 9].into();
     for outer in [
-        OuterHeader {
-            source: elsewhere,
-            ..outer
-        },
-        OuterHeader {
-            destination: elsewhere,
-            ..outer
-        },
+        OuterHeader { source: elsewhere, ..outer },
+        OuterHeader { destination: elsewhere, ..outer },
     ] {
         // Use a new receiver each time, because the rejected packet still advances the replay
         // window.
         let mut receiver = Member::new(2, pair.sender.now);
-        assert_eq!(
-            receiver.open(&outer, &packet),
-            Err(DropReason::AddressMismatch)
-        );
+        assert_eq!(receiver.open(&outer, &packet), Err(DropReason::AddressMismatch));
     }
 }
 
@@ -262,15 +211,9 @@ fn unicast_copy_of_multicast_is_accepted_only_if_enabled() {
         packet
     };
     let (outer, packet) = pair.seal_packet(&stream());
-    let copy = OuterHeader {
-        destination: [10, 0, 0, 2].into(),
-        ..outer
-    };
+    let copy = OuterHeader { destination: [10, 0, 0, 2].into(), ..outer };
     let mut receiver = Member::new(2, pair.sender.now);
-    assert_eq!(
-        receiver.open(&copy, &packet),
-        Err(DropReason::AddressMismatch)
-    );
+    assert_eq!(receiver.open(&copy, &packet), Err(DropReason::AddressMismatch));
     let mut receiver = Member::new(2, pair.sender.now);
     receiver.inbound.set_accept_multicast_over_unicast(true);
     assert!(receiver.open(&copy, &packet).is_ok());
@@ -278,24 +221,12 @@ fn unicast_copy_of_multicast_is_accepted_only_if_enabled() {
     assert_eq!(receiver.open(&outer, &packet), Err(DropReason::Replayed));
     // The outer source must still match, and so must the outer destination of unicast packets.
     let (outer, packet) = pair.seal_packet(&stream());
-    let unrelated = OuterHeader {
-        source: [10, 0, 0, 9].into(),
-        destination: copy.destination,
-        ..outer
-    };
-    assert_eq!(
-        receiver.open(&unrelated, &packet),
-        Err(DropReason::AddressMismatch)
-    );
+    let unrelated =
+        OuterHeader { source: [10, 0, 0, 9].into(), destination: copy.destination, ..outer };
+    assert_eq!(receiver.open(&unrelated, &packet), Err(DropReason::AddressMismatch));
     let (outer, packet) = pair.seal(&PacketSpec::default());
-    let elsewhere = OuterHeader {
-        destination: [10, 0, 0, 9].into(),
-        ..outer
-    };
-    assert_eq!(
-        receiver.open(&elsewhere, &packet),
-        Err(DropReason::AddressMismatch)
-    );
+    let elsewhere = OuterHeader { destination: [10, 0, 0, 9].into(), ..outer };
+    assert_eq!(receiver.open(&elsewhere, &packet), Err(DropReason::AddressMismatch));
 }
 
 #[test]
@@ -304,23 +235,14 @@ fn rejects_packet_outside_sa_selectors() {
     let host = [V4.0.into(), V4.0.into()];
     let peer = [V4.1.into(), V4.1.into()];
     pair.receiver.plane.groups[0].rules = vec![
-        Rule {
-            selector: selector(host, peer),
-            action: Action::Protect { association: 2 },
-        },
+        Rule { selector: selector(host, peer), action: Action::Protect { association: 2 } },
         protect_all_rules().remove(0),
     ];
     pair.receiver.install();
-    assert_eq!(
-        pair.round_trip(&PacketSpec::default()),
-        Err(DropReason::SelectorMismatch)
-    );
+    assert_eq!(pair.round_trip(&PacketSpec::default()), Err(DropReason::SelectorMismatch));
     pair.receiver.plane.groups[0].rules[0].action = Action::Clear;
     pair.receiver.install();
-    assert_eq!(
-        pair.round_trip(&PacketSpec::default()),
-        Err(DropReason::SelectorMismatch)
-    );
+    assert_eq!(pair.round_trip(&PacketSpec::default()), Err(DropReason::SelectorMismatch));
     // The receiver's local bypass list does not apply to inbound ESP packets.
     pair.receiver.plane.groups[0].rules = protect_all_rules();
     pair.receiver.plane.local_bypass = vec![selector(host, peer)];
@@ -345,10 +267,7 @@ fn accepts_either_access_list_during_transition() {
     assert!(pair.round_trip(&PacketSpec::default()).is_ok());
     pair.receiver.plane.groups[0].transition_rules = None;
     pair.receiver.install();
-    assert_eq!(
-        pair.round_trip(&PacketSpec::default()),
-        Err(DropReason::SelectorMismatch)
-    );
+    assert_eq!(pair.round_trip(&PacketSpec::default()), Err(DropReason::SelectorMismatch));
 }
 
 // GET VPN row 7
@@ -364,24 +283,12 @@ fn ecn_decapsulation_follows_rfc_6040() {
     ] {
         for v6 in [false, true] {
             let mut pair = MemberPair::new();
-            let plan = PacketSpec {
-                v6,
-                class: 0xb8 | inner,
-                ..PacketSpec::default()
-            };
+            let plan = PacketSpec { v6, class: 0xb8 | inner, ..PacketSpec::default() };
             let (outer, packet) = pair.seal(&plan);
-            let outer = OuterHeader {
-                traffic_class: mark,
-                ..outer
-            };
+            let outer = OuterHeader { traffic_class: mark, ..outer };
             let opened = pair.receiver.open(&outer, &packet);
-            let expected = expected.map(|field| {
-                PacketSpec {
-                    class: 0xb8 | field,
-                    ..plan.clone()
-                }
-                .build()
-            });
+            let expected =
+                expected.map(|field| PacketSpec { class: 0xb8 | field, ..plan.clone() }.build());
             assert_eq!(opened, expected, "inner {inner:02b}, outer {mark:02b}");
         }
     }
@@ -391,14 +298,8 @@ fn ecn_decapsulation_follows_rfc_6040() {
 fn sa_mismatches_have_specific_drop_reasons() {
     let mut pair = MemberPair::new();
     let (outer, packet) = pair.seal(&PacketSpec::default());
-    let raw = OuterHeader {
-        encapsulation: Encapsulation::Raw,
-        ..outer
-    };
-    assert_eq!(
-        pair.receiver.open(&raw, &packet),
-        Err(DropReason::WrongEncapsulation)
-    );
+    let raw = OuterHeader { encapsulation: Encapsulation::Raw, ..outer };
+    assert_eq!(pair.receiver.open(&raw, &packet), Err(DropReason::WrongEncapsulation));
     let (own, mine) = {
         pair.receiver.seal(&PacketSpec::default().build());
         let (route, packet, _) = pair.receiver.wire.bursts.pop().expect("sealed");
@@ -406,20 +307,11 @@ fn sa_mismatches_have_specific_drop_reasons() {
     };
     assert_eq!(pair.receiver.open(&own, &mine), Err(DropReason::OwnPacket));
     pair.receiver.now += Duration::from_secs(3600);
-    assert_eq!(
-        pair.receiver.open(&outer, &packet),
-        Err(DropReason::SecurityAssociationExpired)
-    );
+    assert_eq!(pair.receiver.open(&outer, &packet), Err(DropReason::SecurityAssociationExpired));
     pair.receiver.plane.associations.clear();
     pair.receiver.install();
-    assert_eq!(
-        pair.receiver.open(&outer, &packet),
-        Err(DropReason::UnknownSpi)
-    );
-    assert_eq!(
-        pair.receiver.open(&outer, &packet[..32]),
-        Err(DropReason::EspMalformed)
-    );
+    assert_eq!(pair.receiver.open(&outer, &packet), Err(DropReason::UnknownSpi));
+    assert_eq!(pair.receiver.open(&outer, &packet[..32]), Err(DropReason::EspMalformed));
 }
 
 #[test]
@@ -462,10 +354,7 @@ fn spi_collision_is_resolved_by_addresses() {
     let (other_route, other_packet, _) = stranger.wire.bursts.pop().expect("sealed");
     let result = receiver.open(&outer_header(&other_route), &other_packet);
     assert_eq!(result, Ok(elsewhere));
-    assert_eq!(
-        receiver.open(&outer_header(&route), &packet),
-        Ok(PacketSpec::default().build())
-    );
+    assert_eq!(receiver.open(&outer_header(&route), &packet), Ok(PacketSpec::default().build()));
     let again = receiver.open(&outer_header(&route), &packet);
     assert_eq!(again, Err(DropReason::Replayed));
 }
@@ -477,9 +366,7 @@ fn sequential_numbers_continue_across_sender_ids() {
     let mut receiver = Member::new(9, now);
     let sequential = |sa: &mut SecurityAssociation| {
         let key = KeyMaterial::new(Algorithm::Aes256Gcm, &[sa.spi.0 as u8; 36]);
-        sa.key = key
-            .expect("36 bytes")
-            .with_sequence_numbering(SequenceNumbering::Sequential);
+        sa.key = key.expect("36 bytes").with_sequence_numbering(SequenceNumbering::Sequential);
     };
     receiver.reinstall_sas(sequential);
     let mut sent = Vec::new();
@@ -505,19 +392,13 @@ fn forge(receiver: &Member, text: &[u8]) -> (OuterHeader, Vec<u8>) {
     let sa = &receiver.plane.associations[0];
     let mut packet = sa.spi.0.to_be_bytes().to_vec();
     packet.extend([0, 0, 0, 1]);
-    packet.extend(
-        gm_core::esp::iv::IvFormat::new(24)
-            .expect("24 bits")
-            .encode_iv(SenderId(5), 1),
-    );
+    packet.extend(gm_core::esp::iv::IvFormat::new(24).expect("24 bits").encode_iv(SenderId(5), 1));
     let mut nonce = [0; 12];
     nonce[..4].copy_from_slice(&sa.key.salt());
     nonce[4..].copy_from_slice(&packet[8..16]);
     let associated: [u8; 8] = *packet.first_chunk().expect("eight bytes");
     let mut text = text.to_vec();
-    let icv: [u8; ICV_LEN] = RustCrypto
-        .new_cipher(&sa.key)
-        .seal(&nonce, &associated, &mut text);
+    let icv: [u8; ICV_LEN] = RustCrypto.new_cipher(&sa.key).seal(&nonce, &associated, &mut text);
     packet.extend(text);
     packet.extend(icv);
     let outer = OuterHeader {
@@ -543,10 +424,7 @@ fn bad_trailers_have_specific_drop_reasons() {
         (with(&[1, 1, 17]), Some(DropReason::UnexpectedNextHeader)),
         (with(&[1, 1, 253]), Some(DropReason::DelayHeader)),
         (vec![0, 0, 0, 4], Some(DropReason::InnerMalformed)),
-        (
-            [&inner[..30], &[0, 4]].concat(),
-            Some(DropReason::InnerMalformed),
-        ),
+        ([&inner[..30], &[0, 4]].concat(), Some(DropReason::InnerMalformed)),
     ];
     for (text, expected) in cases {
         let mut receiver = Member::new(2, Instant::now());

@@ -51,25 +51,14 @@ fn opens_reference_packet_and_detects_any_bit_flip() {
     let sealed = hex::decode(PACKET).expect("hex");
     let try_open = |mut packet: Vec<u8>| {
         let esp_header = EspHeader::parse(&packet).expect("long enough");
-        open(
-            &*aead,
-            key().salt(),
-            &esp_header,
-            Family::V4,
-            false,
-            &mut packet,
-        )
-        .map(|opened| hex::encode(&packet[opened.inner]))
+        open(&*aead, key().salt(), &esp_header, Family::V4, false, &mut packet)
+            .map(|opened| hex::encode(&packet[opened.inner]))
     };
     assert_eq!(try_open(sealed.clone()).as_deref(), Ok(INNER));
     for bit in 0..sealed.len() * 8 {
         let mut packet = sealed.clone();
         packet[bit / 8] ^= 1 << (bit % 8);
-        assert_eq!(
-            try_open(packet),
-            Err(DropReason::AuthenticationFailed),
-            "bit {bit}"
-        );
+        assert_eq!(try_open(packet), Err(DropReason::AuthenticationFailed), "bit {bit}");
     }
 }
 
@@ -79,12 +68,8 @@ fn packets_of_every_length_round_trip() {
     let (mut left, mut right) = (Member::new(1, now), Member::new(2, now));
     for v6 in [false, true] {
         for length in 0..70 {
-            let packet = PacketSpec {
-                v6,
-                payload: vec![7; length],
-                ..PacketSpec::default()
-            }
-            .build();
+            let packet =
+                PacketSpec { v6, payload: vec![7; length], ..PacketSpec::default() }.build();
             left.seal(&packet);
             let (route, sealed, _) = left.wire.bursts.pop().expect("sealed");
             assert_eq!(sealed.len() % 4, 0);

@@ -36,15 +36,9 @@ pub(crate) fn decrypt_sent(from: &Member) -> Vec<Vec<u8>> {
         .bursts
         .iter()
         .flat_map(|(route, burst, segment)| {
-            burst
-                .chunks(*segment)
-                .map(|packet| (outer_header(route), packet))
+            burst.chunks(*segment).map(|packet| (outer_header(route), packet))
         })
-        .map(|(outer, packet)| {
-            receiver
-                .open(&outer, packet)
-                .expect("the packet is accepted")
-        })
+        .map(|(outer, packet)| receiver.open(&outer, packet).expect("the packet is accepted"))
         .collect()
 }
 
@@ -54,11 +48,8 @@ fn connections_to_one_peer_share_a_burst_and_queues_use_different_ports() {
         let mut member = member();
         member.outbound = Outbound::new(Arc::clone(&member.drops), 4).with_queue(queue);
         for client_port in 40_000..40_032 {
-            let request = PacketSpec {
-                tcp: true,
-                ports: (client_port, 5432),
-                ..PacketSpec::default()
-            };
+            let request =
+                PacketSpec { tcp: true, ports: (client_port, 5432), ..PacketSpec::default() };
             member.enqueue(VirtioHeader::NO_OFFLOAD, &request.build());
         }
         member.outbound.flush(member.now, &mut member.wire);
@@ -73,17 +64,9 @@ fn connections_to_one_peer_share_a_burst_and_queues_use_different_ports() {
 fn gso_packet_is_sent_as_one_burst() {
     for v6 in [false, true] {
         let mut member = member();
-        let plan = PacketSpec {
-            v6,
-            tcp: true,
-            payload: vec![9; 20_000],
-            ..PacketSpec::default()
-        };
+        let plan = PacketSpec { v6, tcp: true, payload: vec![9; 20_000], ..PacketSpec::default() };
         let (virtio, packet) = gso_packet(&plan, 1300);
-        assert_eq!(
-            member.seal_with(virtio, &packet),
-            OutboundOutcome::Sealed(16)
-        );
+        assert_eq!(member.seal_with(virtio, &packet), OutboundOutcome::Sealed(16));
         assert_eq!(member.wire.bursts.len(), 1);
         assert_eq!(decrypt_sent(&member), reference_segments(&plan, 1300));
     }
@@ -94,16 +77,10 @@ fn burst_respects_segment_and_size_limits() {
     let mut member = member();
     for (size, count) in [(100, 640), (1300, 48)] {
         member.wire.bursts.clear();
-        let plan = PacketSpec {
-            tcp: true,
-            payload: vec![9; size * count],
-            ..PacketSpec::default()
-        };
+        let plan =
+            PacketSpec { tcp: true, payload: vec![9; size * count], ..PacketSpec::default() };
         let (virtio, packet) = gso_packet(&plan, size);
-        assert_eq!(
-            member.seal_with(virtio, &packet),
-            OutboundOutcome::Sealed(count)
-        );
+        assert_eq!(member.seal_with(virtio, &packet), OutboundOutcome::Sealed(count));
         for (_, burst, segment) in &member.wire.bursts {
             assert!(burst.len() <= 65_507 && burst.len().div_ceil(*segment) <= MAX_GSO_SEGMENTS);
         }
@@ -117,12 +94,8 @@ fn interleaved_destinations_are_batched_in_order() {
     let mut sent: Vec<Vec<u8>> = Vec::new();
     for round in 0..10u16 {
         for host in 0..12u8 {
-            let mut packet = PacketSpec {
-                id: round,
-                payload: vec![host; 64],
-                ..PacketSpec::default()
-            }
-            .build();
+            let mut packet =
+                PacketSpec { id: round, payload: vec![host; 64], ..PacketSpec::default() }.build();
             packet[19] = 2 + host;
             sent.push(packet.clone());
             let mut read = VirtioHeader::NO_OFFLOAD.encode().to_vec();
@@ -139,11 +112,7 @@ fn interleaved_destinations_are_batched_in_order() {
     let arrived = decrypt_sent(&member);
     for host in 0..12 {
         let for_host = |packets: &[Vec<u8>]| -> Vec<Vec<u8>> {
-            packets
-                .iter()
-                .filter(|packet| packet[19] == 2 + host)
-                .cloned()
-                .collect()
+            packets.iter().filter(|packet| packet[19] == 2 + host).cloned().collect()
         };
         assert_eq!(for_host(&arrived), for_host(&sent), "host {host}");
     }
@@ -153,17 +122,11 @@ fn interleaved_destinations_are_batched_in_order() {
     // burst.
     member.wire.bursts.clear();
     for at in 0..60u8 {
-        let mut packet = PacketSpec {
-            payload: vec![0; 64],
-            ..PacketSpec::default()
-        }
-        .build();
+        let mut packet = PacketSpec { payload: vec![0; 64], ..PacketSpec::default() }.build();
         packet[19] = 2 + at % 6;
         let mut read = VirtioHeader::NO_OFFLOAD.encode().to_vec();
         read.extend(packet);
-        member
-            .outbound
-            .process_packet(&member.installed, member.now, &mut read, &mut member.wire);
+        member.outbound.process_packet(&member.installed, member.now, &mut read, &mut member.wire);
     }
     member.outbound.flush(member.now, &mut member.wire);
     assert_eq!(member.wire.bursts.len(), 6);
@@ -180,11 +143,7 @@ fn pending_packet_is_flushed_during_bulk_transfer() {
         packet
     };
     let (virtio, bulk) = gso_packet(
-        &PacketSpec {
-            tcp: true,
-            payload: vec![0; 60_000],
-            ..PacketSpec::default()
-        },
+        &PacketSpec { tcp: true, payload: vec![0; 60_000], ..PacketSpec::default() },
         1000,
     );
     for (virtio, packet) in std::iter::once((VirtioHeader::NO_OFFLOAD, single))
@@ -192,9 +151,7 @@ fn pending_packet_is_flushed_during_bulk_transfer() {
     {
         let mut read = virtio.encode().to_vec();
         read.extend(packet);
-        member
-            .outbound
-            .process_packet(&member.installed, member.now, &mut read, &mut member.wire);
+        member.outbound.process_packet(&member.installed, member.now, &mut read, &mut member.wire);
     }
     member.outbound.flush(member.now, &mut member.wire);
     let mut highest = 0;
@@ -211,18 +168,9 @@ fn pending_packet_is_flushed_during_bulk_transfer() {
 fn outer_header_copies_addresses_traffic_class_and_hop_limit() {
     let mut member = member();
     for class in [0x00, 0xb8, 0x01, 0x02, 0x03, 0xbb] {
-        member.seal(
-            &PacketSpec {
-                class,
-                ..PacketSpec::default()
-            }
-            .build(),
-        );
+        member.seal(&PacketSpec { class, ..PacketSpec::default() }.build());
         let (route, ..) = member.wire.bursts.pop().expect("sealed");
-        assert_eq!(
-            (route.source, route.destination),
-            (V4.0.into(), V4.1.into())
-        );
+        assert_eq!((route.source, route.destination), (V4.0.into(), V4.1.into()));
         assert_eq!((route.traffic_class, route.hop_limit), (class, 64));
     }
 }
@@ -233,20 +181,10 @@ fn ivs_are_unique_across_data_plane_updates() {
     let mut seen = BTreeSet::new();
     for round in 0..50 {
         for length in 0..round % 7 {
-            member.seal(
-                &PacketSpec {
-                    payload: vec![0; length],
-                    ..PacketSpec::default()
-                }
-                .build(),
-            );
+            member.seal(&PacketSpec { payload: vec![0; length], ..PacketSpec::default() }.build());
         }
         let (virtio, packet) = gso_packet(
-            &PacketSpec {
-                tcp: true,
-                payload: vec![0; 3000],
-                ..PacketSpec::default()
-            },
+            &PacketSpec { tcp: true, payload: vec![0; 3000], ..PacketSpec::default() },
             500,
         );
         member.seal_with(virtio, &packet);
@@ -278,13 +216,9 @@ fn drops_have_specific_reasons() {
     case(
         &|member| {
             let all = [[0; 4].into(), [255; 4].into()];
-            member.plane.groups[0].rules.insert(
-                0,
-                Rule {
-                    selector: selector(all, all),
-                    action: Action::Clear,
-                },
-            );
+            member.plane.groups[0]
+                .rules
+                .insert(0, Rule { selector: selector(all, all), action: Action::Clear });
             member.install();
         },
         DropReason::PolicyPlaintext,
@@ -377,10 +311,7 @@ fn exhausted_counter_drops_packets() {
     assert_eq!(member.seal(&packet), OutboundOutcome::Sealed(1));
     assert_eq!(member.seal(&packet), OutboundOutcome::Sealed(1));
     for _ in 0..3 {
-        assert_eq!(
-            member.seal(&packet),
-            OutboundOutcome::Dropped(DropReason::CounterExhausted)
-        );
+        assert_eq!(member.seal(&packet), OutboundOutcome::Dropped(DropReason::CounterExhausted));
     }
 }
 
@@ -395,10 +326,7 @@ fn enforces_volume_limit() {
         assert_eq!(member.seal(&packet), OutboundOutcome::Sealed(1));
     }
     for _ in 0..3 {
-        assert_eq!(
-            member.seal(&packet),
-            OutboundOutcome::Dropped(DropReason::VolumeExhausted)
-        );
+        assert_eq!(member.seal(&packet), OutboundOutcome::Dropped(DropReason::VolumeExhausted));
     }
 }
 
@@ -410,11 +338,7 @@ fn unmatched_igmp_and_mld_are_not_counted_as_drops() {
         packet
     };
     let mld = |kind: u8| {
-        let mut packet = PacketSpec {
-            v6: true,
-            ..PacketSpec::default()
-        }
-        .build();
+        let mut packet = PacketSpec { v6: true, ..PacketSpec::default() }.build();
         (packet[6], packet[40]) = (58, kind);
         packet
     };
@@ -428,9 +352,5 @@ fn unmatched_igmp_and_mld_are_not_counted_as_drops() {
     }
     let dropped = OutboundOutcome::Dropped(DropReason::NoPolicy);
     assert_eq!(member.seal(&igmp(89)), dropped, "OSPF counts as a drop");
-    assert_eq!(
-        member.seal(&mld(128)),
-        dropped,
-        "an echo request counts as a drop"
-    );
+    assert_eq!(member.seal(&mld(128)), dropped, "an echo request counts as a drop");
 }

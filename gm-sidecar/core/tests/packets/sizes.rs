@@ -16,25 +16,14 @@ use super::world::LINK_MTU;
 fn fragments_before_sealing_unless_df_is_set() {
     for (encapsulation, protection) in [
         (Encapsulation::Udp, AntiReplaySettings::COUNTER_BASED),
-        (
-            Encapsulation::Raw,
-            AntiReplaySettings::time_and_counter_based(Duration::from_secs(5)),
-        ),
+        (Encapsulation::Raw, AntiReplaySettings::time_and_counter_based(Duration::from_secs(5))),
     ] {
         let mut member = member();
         member.reinstall_sas(|sa| (sa.encapsulation, sa.anti_replay) = (encapsulation, protection));
-        let plan = PacketSpec {
-            dont_fragment: false,
-            payload: vec![3; 4000],
-            ..PacketSpec::default()
-        };
+        let plan =
+            PacketSpec { dont_fragment: false, payload: vec![3; 4000], ..PacketSpec::default() };
         assert_eq!(member.seal(&plan.build()), OutboundOutcome::Sealed(3));
-        let outer_headers = 20
-            + if encapsulation == Encapsulation::Udp {
-                8
-            } else {
-                0
-            };
+        let outer_headers = 20 + if encapsulation == Encapsulation::Udp { 8 } else { 0 };
         assert!(
             member
                 .wire
@@ -43,43 +32,22 @@ fn fragments_before_sealing_unless_df_is_set() {
                 .all(|packet| packet.len() + outer_headers <= usize::from(LINK_MTU))
         );
         let fragments = decrypt_sent(&member);
-        let payload: Vec<u8> = fragments
-            .iter()
-            .flat_map(|fragment| fragment[20..].to_vec())
-            .collect();
+        let payload: Vec<u8> =
+            fragments.iter().flat_map(|fragment| fragment[20..].to_vec()).collect();
         assert_eq!(payload, plan.build()[20..]);
 
-        let with_df = PacketSpec {
-            dont_fragment: true,
-            ..plan
-        }
-        .build();
-        assert_eq!(
-            member.seal(&with_df),
-            OutboundOutcome::Dropped(DropReason::TooBig)
-        );
+        let with_df = PacketSpec { dont_fragment: true, ..plan }.build();
+        assert_eq!(member.seal(&with_df), OutboundOutcome::Dropped(DropReason::TooBig));
         let reply = &member.wire.replies[0];
-        assert_eq!(
-            (reply[9], &reply[20..22]),
-            (1, &[3, 4][..]),
-            "ICMP, fragmentation needed"
-        );
+        assert_eq!((reply[9], &reply[20..22]), (1, &[3, 4][..]), "ICMP, fragmentation needed");
         let mtu = usize::from(u16::from_be_bytes([reply[26], reply[27]]));
-        let fits = PacketSpec {
-            payload: vec![3; mtu - 28],
-            ..PacketSpec::default()
-        }
-        .build();
+        let fits = PacketSpec { payload: vec![3; mtu - 28], ..PacketSpec::default() }.build();
         assert_eq!(
             member.seal(&fits),
             OutboundOutcome::Sealed(1),
             "a packet of the reported MTU fits"
         );
-        let one_more = PacketSpec {
-            payload: vec![3; mtu - 27],
-            ..PacketSpec::default()
-        }
-        .build();
+        let one_more = PacketSpec { payload: vec![3; mtu - 27], ..PacketSpec::default() }.build();
         assert_eq!(
             member.seal(&one_more),
             OutboundOutcome::Dropped(DropReason::TooBig),
@@ -92,27 +60,16 @@ fn fragments_before_sealing_unless_df_is_set() {
 fn ipv6_packets_within_minimum_mtu_always_pass() {
     let mut member = member();
     member.wire.send_outcome = Some(SendOutcome::TooBig(1300));
-    let packet = PacketSpec {
-        v6: true,
-        payload: vec![1; 1280 - 48],
-        ..PacketSpec::default()
-    }
-    .build();
+    let packet =
+        PacketSpec { v6: true, payload: vec![1; 1280 - 48], ..PacketSpec::default() }.build();
     member.seal(&packet);
     member.wire.send_outcome = None;
     member.wire.bursts.clear();
     assert_eq!(member.seal(&packet), OutboundOutcome::Sealed(1));
     assert!(member.wire.bursts[0].0.fragment_outer);
-    let larger = PacketSpec {
-        v6: true,
-        payload: vec![1; 1281 - 48],
-        ..PacketSpec::default()
-    }
-    .build();
-    assert_eq!(
-        member.seal(&larger),
-        OutboundOutcome::Dropped(DropReason::TooBig)
-    );
+    let larger =
+        PacketSpec { v6: true, payload: vec![1; 1281 - 48], ..PacketSpec::default() }.build();
+    assert_eq!(member.seal(&larger), OutboundOutcome::Dropped(DropReason::TooBig));
     assert_eq!(member.wire.replies[0][44..48], 1280u32.to_be_bytes());
 }
 
@@ -123,11 +80,7 @@ fn tun_mtu_never_falls_below_ipv6_minimum() {
     member.link_mtu = 1300;
     member.install();
     assert_eq!(member.installed.inner_mtu(), 1280);
-    let packet = PacketSpec {
-        v6: true,
-        payload: vec![1; 1280 - 48],
-        ..PacketSpec::default()
-    };
+    let packet = PacketSpec { v6: true, payload: vec![1; 1280 - 48], ..PacketSpec::default() };
     assert_eq!(member.seal(&packet.build()), OutboundOutcome::Sealed(1));
     assert!(member.wire.bursts[0].0.fragment_outer);
 }
@@ -135,11 +88,7 @@ fn tun_mtu_never_falls_below_ipv6_minimum() {
 #[test]
 fn too_big_send_error_lowers_path_mtu() {
     let mut member = member();
-    let plan = PacketSpec {
-        tcp: true,
-        payload: vec![9; 10_000],
-        ..PacketSpec::default()
-    };
+    let plan = PacketSpec { tcp: true, payload: vec![9; 10_000], ..PacketSpec::default() };
     let (virtio, packet) = gso_packet(&plan, 1380);
     member.wire.send_outcome = Some(SendOutcome::TooBig(1000));
     member.seal_with(virtio, &packet);
@@ -147,44 +96,25 @@ fn too_big_send_error_lowers_path_mtu() {
     member.wire.send_outcome = None;
     member.wire.bursts.clear();
     member.seal_with(virtio, &packet);
-    assert!(
-        member
-            .wire
-            .packets()
-            .iter()
-            .all(|packet| packet.len() + 28 <= 1000)
-    );
-    let payload: Vec<u8> = decrypt_sent(&member)
-        .iter()
-        .flat_map(|segment| segment[40..].to_vec())
-        .collect();
+    assert!(member.wire.packets().iter().all(|packet| packet.len() + 28 <= 1000));
+    let payload: Vec<u8> =
+        decrypt_sent(&member).iter().flat_map(|segment| segment[40..].to_vec()).collect();
     assert_eq!(payload, plan.payload);
 }
 
 #[test]
 fn oversized_udp_gso_segments_are_fragmented_individually() {
     let mut member = member();
-    let plan = PacketSpec {
-        dont_fragment: false,
-        payload: vec![4; 6000],
-        ..PacketSpec::default()
-    };
+    let plan = PacketSpec { dont_fragment: false, payload: vec![4; 6000], ..PacketSpec::default() };
     let (virtio, packet) = gso_packet(&plan, 2000);
-    assert_eq!(
-        member.seal_with(virtio, &packet),
-        OutboundOutcome::Sealed(6)
-    );
+    assert_eq!(member.seal_with(virtio, &packet), OutboundOutcome::Sealed(6));
     assert_eq!(decrypt_sent(&member).len(), 6);
 }
 
 #[test]
 fn icmp_too_big_errors_are_rate_limited() {
     let mut member = member();
-    let packet = PacketSpec {
-        payload: vec![3; 2000],
-        ..PacketSpec::default()
-    }
-    .build();
+    let packet = PacketSpec { payload: vec![3; 2000], ..PacketSpec::default() }.build();
     for _ in 0..1000 {
         member.seal(&packet);
     }

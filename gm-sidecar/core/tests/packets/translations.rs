@@ -31,10 +31,7 @@ fn select(translations: &mut DnatTable, frontend: &Frontend, ports: &[u16]) -> O
         frontends: [frontend.clone()].into(),
         endpoints: ports.iter().map(endpoint).collect(),
     };
-    let items = FeedState {
-        ports: [("web".to_owned(), port)].into(),
-        ..FeedState::default()
-    };
+    let items = FeedState { ports: [("web".to_owned(), port)].into(), ..FeedState::default() };
     let settings = SubscriptionSettings {
         namespace: "shop".to_owned(),
         left_to_node: vec![IpAddr::from(CLUSTER_IP)],
@@ -47,21 +44,13 @@ fn select(translations: &mut DnatTable, frontend: &Frontend, ports: &[u16]) -> O
 
 #[test]
 fn session_affinity_survives_changes_to_other_endpoints() {
-    let sticky = Frontend {
-        affinity: true,
-        ..frontend()
-    };
+    let sticky = Frontend { affinity: true, ..frontend() };
     let mut used = BTreeSet::new();
     for client in 0..30 {
         let mut translations = DnatTable::new(client.to_string());
         let first = select(&mut translations, &sticky, &[1, 2, 3]).expect("translated");
-        let [own] = first[..] else {
-            panic!("{first:?}")
-        };
-        assert_eq!(
-            select(&mut translations, &sticky, &[own, 4, 5, 6]),
-            Some(vec![own])
-        );
+        let [own] = first[..] else { panic!("{first:?}") };
+        assert_eq!(select(&mut translations, &sticky, &[own, 4, 5, 6]), Some(vec![own]));
         assert_eq!(select(&mut translations, &sticky, &[7]), Some(vec![7]));
         used.insert(own);
     }
@@ -87,29 +76,14 @@ fn udp_flow_keeps_an_endpoint_that_new_flows_no_longer_get() {
         }
         endpoint
     };
-    let settings = SubscriptionSettings {
-        node: "a".to_owned(),
-        ..SubscriptionSettings::default()
-    };
+    let settings = SubscriptionSettings { node: "a".to_owned(), ..SubscriptionSettings::default() };
     for local in [false, true] {
-        let frontend = Frontend {
-            local,
-            protocol: ServiceProtocol::Udp,
-            ..frontend()
-        };
+        let frontend = Frontend { local, protocol: ServiceProtocol::Udp, ..frontend() };
         let port = PortMapping {
             frontends: [frontend].into(),
-            endpoints: [
-                endpoint(near, "a"),
-                endpoint(far, "b"),
-                endpoint(terminating, "a"),
-            ]
-            .into(),
+            endpoints: [endpoint(near, "a"), endpoint(far, "b"), endpoint(terminating, "a")].into(),
         };
-        let items = FeedState {
-            ports: [("dns".to_owned(), port)].into(),
-            ..FeedState::default()
-        };
+        let items = FeedState { ports: [("dns".to_owned(), port)].into(), ..FeedState::default() };
         let mut table = DnatTable::default();
         table.sync_service_ports(&[&items], &settings, &ReplicaChanges::new_full_resync());
         let (_, entry) = table.entries().iter().next().expect("translated");
@@ -122,27 +96,16 @@ fn udp_flow_keeps_an_endpoint_that_new_flows_no_longer_get() {
 fn endpoints_keep_their_index() {
     let mut translations = DnatTable::default();
     select(&mut translations, &frontend(), &[1, 2, 3, 4]);
-    assert_eq!(
-        select(&mut translations, &frontend(), &[2, 3, 4]),
-        Some(vec![4, 2, 3])
-    );
+    assert_eq!(select(&mut translations, &frontend(), &[2, 3, 4]), Some(vec![4, 2, 3]));
 }
 
 #[test]
 fn exceptions_are_left_to_the_node_unless_the_own_namespace_needs_them() {
-    let in_namespace = |name: &str| Frontend {
-        namespace: Some(name.to_owned()),
-        ..frontend()
-    };
-    let optional = Frontend {
-        optional: true,
-        ..frontend()
-    };
-    for (frontend, expected) in [
-        (in_namespace("shop"), Some(vec![1])),
-        (in_namespace("other"), None),
-        (optional, None),
-    ] {
+    let in_namespace = |name: &str| Frontend { namespace: Some(name.to_owned()), ..frontend() };
+    let optional = Frontend { optional: true, ..frontend() };
+    for (frontend, expected) in
+        [(in_namespace("shop"), Some(vec![1])), (in_namespace("other"), None), (optional, None)]
+    {
         assert_eq!(select(&mut DnatTable::default(), &frontend, &[1]), expected);
     }
 }
@@ -154,10 +117,7 @@ fn external_ip_of_another_namespace_is_translated_unless_it_has_an_owner() {
         frontends: [frontend].into(),
         endpoints: [SocketAddr::from(([10, 244, 0, host], 80)).into()].into(),
     };
-    let foreign = Frontend {
-        namespace: Some("other".to_owned()),
-        ..frontend()
-    };
+    let foreign = Frontend { namespace: Some("other".to_owned()), ..frontend() };
     let before = FeedState {
         ports: [("a".to_owned(), port(foreign, 1))].into(),
         nodes: [address].into(),
@@ -168,10 +128,9 @@ fn external_ip_of_another_namespace_is_translated_unless_it_has_an_owner() {
         table.set_protected_ranges(protected);
         let mut after = before.clone();
         change(&mut after);
-        for response in [
-            Response::Snapshot(before.clone()),
-            Response::Update(Update::diff(&before, &after)),
-        ] {
+        for response in
+            [Response::Snapshot(before.clone()), Response::Update(Update::diff(&before, &after))]
+        {
             let changes = replica.handle_response(response, std::time::Instant::now());
             let sources = Vec::from_iter(replica.group_state());
             table.sync_service_ports(&sources, &Default::default(), &changes.expect("changes"));
@@ -180,19 +139,10 @@ fn external_ip_of_another_namespace_is_translated_unless_it_has_an_owner() {
             == Some(&[([10, 244, 0, 1], 80).into()])
     };
     assert!(is_translated(vec![], &|_| {}));
-    assert!(!is_translated(
-        vec![gm_core::ip::Family::V4.address_range()],
-        &|_| {}
-    ));
+    assert!(!is_translated(vec![gm_core::ip::Family::V4.address_range()], &|_| {}));
     assert!(!is_translated(vec![], &|it| it.members = [address].into()));
     assert!(!is_translated(vec![], &|it| it.service_networks = [address.into()].into()));
-    for owner in [
-        frontend(),
-        Frontend {
-            address: None,
-            ..frontend()
-        },
-    ] {
+    for owner in [frontend(), Frontend { address: None, ..frontend() }] {
         assert!(!is_translated(vec![], &|it| it
             .ports
             .extend([("b".to_owned(), port(owner.clone(), 2))])));
@@ -208,11 +158,7 @@ fn incremental_update_gives_the_same_table_as_a_full_resync() {
             endpoints: [SocketAddr::from(([10, 244, 0, host], 80 + (bits & 2))).into()].into(),
         };
         FeedState {
-            ports: [
-                ("a".to_owned(), port(1, bits)),
-                ("b".to_owned(), port(2, bits >> 2)),
-            ]
-            .into(),
+            ports: [("a".to_owned(), port(1, bits)), ("b".to_owned(), port(2, bits >> 2))].into(),
             ..FeedState::default()
         }
     };
@@ -220,9 +166,8 @@ fn incremental_update_gives_the_same_table_as_a_full_resync() {
         let mut replica = GroupReplica::default();
         let mut table = DnatTable::default();
         for response in responses {
-            let changes = replica
-                .handle_response(response, std::time::Instant::now())
-                .expect("changes");
+            let changes =
+                replica.handle_response(response, std::time::Instant::now()).expect("changes");
             let sources = Vec::from_iter(replica.group_state());
             table.sync_service_ports(&sources, &SubscriptionSettings::default(), &changes);
         }

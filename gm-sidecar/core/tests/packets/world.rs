@@ -132,10 +132,7 @@ impl Member {
                 direction: Direction::Both,
                 transition_rules: None,
                 rules: protect_all_rules(),
-                pseudotime: Some(Pseudotime {
-                    at: now,
-                    milliseconds: 1_000_000,
-                }),
+                pseudotime: Some(Pseudotime { at: now, milliseconds: 1_000_000 }),
             }],
             associations: vec![
                 Arc::new(association(0x4001, Family::V4, sender, now)),
@@ -175,13 +172,8 @@ impl Member {
 
     /// Recreates the default SAs, applies `change` to each, and installs them.
     pub(crate) fn reinstall_sas(&mut self, change: impl Fn(&mut SecurityAssociation)) {
-        let (now, sender) = (
-            self.now,
-            self.plane.associations[0]
-                .sender_ids
-                .first()
-                .map_or(0, |sender| sender.0),
-        );
+        let (now, sender) =
+            (self.now, self.plane.associations[0].sender_ids.first().map_or(0, |sender| sender.0));
         self.plane.associations = [(0x4001, Family::V4), (0x6002, Family::V6)]
             .map(|(spi, family)| {
                 let mut sa = association(spi, family, sender, now);
@@ -203,8 +195,7 @@ impl Member {
     pub(crate) fn enqueue(&mut self, virtio: VirtioHeader, packet: &[u8]) -> OutboundOutcome {
         let mut read = virtio.encode().to_vec();
         read.extend_from_slice(packet);
-        self.outbound
-            .process_packet(&self.installed, self.now, &mut read, &mut self.wire)
+        self.outbound.process_packet(&self.installed, self.now, &mut read, &mut self.wire)
     }
 
     pub(crate) fn seal(&mut self, packet: &[u8]) -> OutboundOutcome {

@@ -44,19 +44,14 @@ impl FallbackRules {
         let parse_flows = |flows: &Value| -> Vec<FlowEntry> {
             let flows = flows.as_array().into_iter().flatten();
             let flows = flows.filter_map(|flow| serde_json::from_value(flow.clone()).ok());
-            flows
-                .filter(|flow: &FlowEntry| flow.check().is_ok())
-                .collect()
+            flows.filter(|flow: &FlowEntry| flow.check().is_ok()).collect()
         };
         let mut plaintext = Vec::new();
         if deserialize_field(&fields, "localBypass") != Some(LocalBypass::Exclude) {
             let groups: Vec<GroupConfig> = deserialize_field(&fields, "groups").unwrap_or_default();
             plaintext.extend(groups.into_iter().flat_map(|group| group.bypass));
         }
-        let allowed = fields
-            .get("allowClear")
-            .map(parse_flows)
-            .unwrap_or_default();
+        let allowed = fields.get("allowClear").map(parse_flows).unwrap_or_default();
         plaintext.extend(allowed);
         if FlowEntry::check_total_size(&plaintext).is_err() {
             plaintext.clear();
@@ -71,10 +66,7 @@ impl FallbackRules {
         let mark = Mark::own(network.and_then(|it| it.mark).filter(|it| *it != 0));
         let ike: IkeConfig = deserialize_field(&fields, "ike").unwrap_or_default();
         let firewall = Firewall::new(&name, &interfaces, &device, mark, ike.port);
-        Some(Self {
-            firewall,
-            plan: TrafficPlan::for_unregistered_member(closed, plaintext),
-        })
+        Some(Self { firewall, plan: TrafficPlan::for_unregistered_member(closed, plaintext) })
     }
 }
 
@@ -145,10 +137,7 @@ groups:
         assert!(!closed("FailOpen"));
         assert!(closed("failopen") && closed("FailClosed"));
         for name in ["", "name: a b", "nam: edge", "name: '}; delete'"] {
-            assert!(
-                FallbackRules::parse(&FILE.replace("name: edge", name)).is_none(),
-                "{name}"
-            );
+            assert!(FallbackRules::parse(&FILE.replace("name: edge", name)).is_none(), "{name}");
         }
     }
 }

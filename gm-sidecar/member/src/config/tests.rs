@@ -46,10 +46,7 @@ fn a_pod_accepts_multicast_copies_before_it_sends_any() {
 #[test]
 fn only_an_explicit_mark_uses_all_bits() {
     for (network, mask) in [("{routingTable: 900}", 0xfff), ("{mark: 71}", u32::MAX)] {
-        let config = Config::parse(
-            &format!("{GOOD}\nnetwork: {network}\n"),
-            Path::new("m.yaml"),
-        );
+        let config = Config::parse(&format!("{GOOD}\nnetwork: {network}\n"), Path::new("m.yaml"));
         assert_eq!(config.expect("valid").mark, Mark { value: 0x47, mask });
     }
 }
@@ -57,10 +54,7 @@ fn only_an_explicit_mark_uses_all_bits() {
 #[test]
 fn parses_local_interface_and_nat_traversal() {
     let text = GOOD
-        .replace(
-            "interfaces: [eth0]",
-            "interfaces: [eth0, net1]\nlocalInterface: net1",
-        )
+        .replace("interfaces: [eth0]", "interfaces: [eth0, net1]\nlocalInterface: net1")
         .replace("direction: Inherit", "natTraversal: Required");
     let config = Config::parse(&text, Path::new("m.yaml")).expect("valid");
     assert_eq!(config.local_interface.as_deref(), Some("net1"));
@@ -77,68 +71,40 @@ fn accepts_gdoi_and_rejects_options_it_does_not_support() {
         (names, "keyServerIdentities[0].value"),
         ("proposals: [AES256GCM-SHA384-X25519]", "proposals"),
         ("natTraversal: Required", "natTraversal"),
-        (
-            "identity: { type: DistinguishedName, value: CN=a }",
-            "identity.type",
-        ),
+        ("identity: { type: DistinguishedName, value: CN=a }", "identity.type"),
     ] {
         let message = error_after_replacing(names, &format!("protocol: GDOI\n  {extra_field}"));
         let start = format!("m.yaml: groups[0].{field}: with `protocol: GDOI`, ");
         assert!(message.starts_with(&start), "{message}");
     }
     let message = error_after_replacing("direction: Inherit", "groupAddress: 192.0.2.1");
-    assert!(
-        message.contains("groupAddress: requires `protocol: GDOI`"),
-        "{message}"
-    );
+    assert!(message.contains("groupAddress: requires `protocol: GDOI`"), "{message}");
     let message = error_after_replacing(names, "protocol: G-IKEv2");
-    assert!(
-        message.contains("must list at least one key server identity"),
-        "{message}"
-    );
+    assert!(message.contains("must list at least one key server identity"), "{message}");
 }
 
 #[test]
 fn parses_proposals_or_uses_defaults() {
     let config = Config::parse(GOOD, Path::new("m.yaml")).expect("valid");
-    assert_eq!(
-        parse_ike_proposals(&config.groups[0]),
-        Ok(IkeProposal::DEFAULT.to_vec())
-    );
+    assert_eq!(parse_ike_proposals(&config.groups[0]), Ok(IkeProposal::DEFAULT.to_vec()));
     let parse_with = |list: &str| {
-        let text = GOOD.replace(
-            "direction: Inherit",
-            &format!("direction: Inherit\n  proposals: {list}"),
-        );
+        let text =
+            GOOD.replace("direction: Inherit", &format!("direction: Inherit\n  proposals: {list}"));
         Config::parse(&text, Path::new("m.yaml"))
     };
     let config = parse_with("[AES256GCM-SHA384-X25519]").expect("valid");
-    assert_eq!(
-        parse_ike_proposals(&config.groups[0]),
-        Ok(vec![IkeProposal::DEFAULT[1]])
-    );
-    let wrong = parse_with("[AES256GCM-MD5-X25519]")
-        .expect_err("must be refused")
-        .to_string();
-    assert!(
-        wrong.contains("`AES256GCM-MD5-X25519`: invalid IKE proposal"),
-        "{wrong}"
-    );
+    assert_eq!(parse_ike_proposals(&config.groups[0]), Ok(vec![IkeProposal::DEFAULT[1]]));
+    let wrong = parse_with("[AES256GCM-MD5-X25519]").expect_err("must be refused").to_string();
+    assert!(wrong.contains("`AES256GCM-MD5-X25519`: invalid IKE proposal"), "{wrong}");
     let none = parse_with("[]").expect_err("must be refused").to_string();
-    assert_eq!(
-        none,
-        "m.yaml: groups[0].proposals: must list 1 to 8 proposals, not 0"
-    );
+    assert_eq!(none, "m.yaml: groups[0].proposals: must list 1 to 8 proposals, not 0");
 }
 
 #[test]
 fn flows_expand_to_families_and_port_ranges() {
     let config = Config::parse(GOOD, Path::new("m.yaml")).expect("valid");
-    let flows: Vec<String> = config
-        .flows_allowed_before_registration()
-        .iter()
-        .map(ToString::to_string)
-        .collect();
+    let flows: Vec<String> =
+        config.flows_allowed_before_registration().iter().map(ToString::to_string).collect();
     assert_eq!(
         flows,
         [
@@ -152,10 +118,8 @@ fn flows_expand_to_families_and_port_ranges() {
 
 #[test]
 fn local_bypass_exclude_omits_bypass_before_registration() {
-    let text = GOOD.replace(
-        "failureMode: FailClosed",
-        "failureMode: FailClosed\nlocalBypass: Exclude",
-    );
+    let text =
+        GOOD.replace("failureMode: FailClosed", "failureMode: FailClosed\nlocalBypass: Exclude");
     let config = Config::parse(&text, Path::new("m.yaml")).expect("valid");
     assert_eq!(config.flows_allowed_before_registration().len(), 2);
 }
@@ -237,9 +201,5 @@ fn rejects_invalid_port_or_protocol() {
 #[test]
 fn missing_file_error_includes_path() {
     let error = Config::load(Path::new("no-such-file.yaml")).expect_err("absent");
-    assert!(
-        error
-            .to_string()
-            .starts_with("no-such-file.yaml: cannot be read: ")
-    );
+    assert!(error.to_string().starts_with("no-such-file.yaml: cannot be read: "));
 }

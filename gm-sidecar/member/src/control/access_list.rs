@@ -42,37 +42,19 @@ mod tests {
     fn shows_local_and_group_entries_with_origin() {
         let any = Family::V4.address_range();
         let ten = AddressRange::from_network("10.0.0.0/8".parse().expect("a network"));
-        let entry = |origin, treatment, selector| KernelPolicyEntry {
-            origin,
-            treatment,
-            selector,
-        };
+        let entry = |origin, treatment, selector| KernelPolicyEntry { origin, treatment, selector };
         let mut ospf = Selector::from_address_ranges(any, any);
         ospf.protocol = Some(89);
-        let both = FlowAction::Protect {
-            outbound: true,
-            inbound: true,
-        };
+        let both = FlowAction::Protect { outbound: true, inbound: true };
         let plan = TrafficPlan {
             entries: vec![
                 entry(RuleOrigin::Local, FlowAction::Plaintext, ospf),
-                entry(
-                    RuleOrigin::Group(7),
-                    both,
-                    Selector::from_address_ranges(ten, ten),
-                ),
-                entry(
-                    RuleOrigin::Group(u32::MAX),
-                    both,
-                    Selector::from_address_ranges(any, any),
-                ),
+                entry(RuleOrigin::Group(7), both, Selector::from_address_ranges(ten, ten)),
+                entry(RuleOrigin::Group(u32::MAX), both, Selector::from_address_ranges(any, any)),
             ],
             ..TrafficPlan::default()
         };
-        let report = Report {
-            access_list: build_access_list_report(&plan),
-            ..Report::default()
-        };
+        let report = Report { access_list: build_access_list_report(&plan), ..Report::default() };
         let text = render(&report);
         let lines: Vec<Vec<&str>> = text
             .lines()
@@ -83,15 +65,8 @@ mod tests {
         assert_eq!(lines[0][..3], ["1", "local", "clear"], "{text}");
         assert!(lines[0].ends_with(&["OSPF"]), "{text}");
         assert_eq!(lines[1][..4], ["2", "group", "7", "encrypt"], "{text}");
-        assert_eq!(
-            lines[2][..4],
-            ["3", "group", "4294967295", "encrypt"],
-            "{text}"
-        );
-        assert_eq!(
-            report.access_list[1].flow,
-            Selector::from_address_ranges(ten, ten).to_string()
-        );
+        assert_eq!(lines[2][..4], ["3", "group", "4294967295", "encrypt"], "{text}");
+        assert_eq!(report.access_list[1].flow, Selector::from_address_ranges(ten, ten).to_string());
         assert!(text.contains(&report.access_list[1].flow), "{text}");
     }
 }

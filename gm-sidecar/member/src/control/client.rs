@@ -70,12 +70,8 @@ fn peer_pid(stream: &UnixStream) -> i32 {
 
 /// Sends a request and returns the body of a successful response.
 fn request(socket: &Path, method: &str, path: &str, body: String) -> Result<String, ClientError> {
-    let response = unix_http::send_request(socket, method, path, body).map_err(|cause| {
-        ClientError::NoResponse {
-            socket: socket.display().to_string(),
-            cause,
-        }
-    })?;
+    let response = unix_http::send_request(socket, method, path, body)
+        .map_err(|cause| ClientError::NoResponse { socket: socket.display().to_string(), cause })?;
     if !response.status().is_success() {
         return Err(unexpected_response(socket, response.status()));
     }
@@ -83,10 +79,7 @@ fn request(socket: &Path, method: &str, path: &str, body: String) -> Result<Stri
 }
 
 fn unexpected_response(socket: &Path, problem: impl ToString) -> ClientError {
-    ClientError::Unexpected {
-        socket: socket.display().to_string(),
-        response: problem.to_string(),
-    }
+    ClientError::Unexpected { socket: socket.display().to_string(), response: problem.to_string() }
 }
 
 #[cfg(test)]

@@ -20,10 +20,7 @@ pub fn build_group_report(
         packets: last.packets,
         last_seen_seconds: now.saturating_duration_since(last.last_seen).as_secs(),
     };
-    recent_drop_sources(group_id, all)
-        .iter()
-        .map(report)
-        .collect()
+    recent_drop_sources(group_id, all).iter().map(report).collect()
 }
 
 #[cfg(test)]
@@ -54,10 +51,7 @@ mod tests {
             last_seen: seen + Duration::from_secs(2),
             ..late
         };
-        let other_group = DropSource {
-            group_id: 8,
-            ..late
-        };
+        let other_group = DropSource { group_id: 8, ..late };
         let now = seen + Duration::from_secs(30);
         let report = Report {
             groups: vec![GroupReport {
@@ -73,10 +67,8 @@ mod tests {
             .skip(1)
             .map(|line| line.split_whitespace().collect())
             .collect();
-        let expected = [
-            ["10.1.0.9", "-", "clear", "4", "28s"],
-            ["10.1.0.3", "12", "too_old", "4", "30s"],
-        ];
+        let expected =
+            [["10.1.0.9", "-", "clear", "4", "28s"], ["10.1.0.3", "12", "too_old", "4", "30s"]];
         assert_eq!(lines, expected, "{text}");
     }
 }

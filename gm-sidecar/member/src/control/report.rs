@@ -18,10 +18,7 @@ pub(crate) fn build_packet_report(totals: &TrafficTotals) -> PacketTotals {
 }
 
 pub(crate) fn build_replay_window_report(usage: ReplayWindowUsage) -> ReplayWindowReport {
-    ReplayWindowReport {
-        kept: usage.kept as u64,
-        evicted: usage.evicted,
-    }
+    ReplayWindowReport { kept: usage.kept as u64, evicted: usage.evicted }
 }
 
 /// Copies the data path's per-SA counters into the matching `keys`.

@@ -37,12 +37,7 @@ pub fn render(report: &Report) -> String {
         format!("packets         {sent} sent encrypted, {received} received encrypted"),
         format!("replay windows  {kept} kept, {evicted} evicted"),
     ];
-    lines.extend(
-        report
-            .warnings
-            .iter()
-            .map(|it| format!("warning         {it}")),
-    );
+    lines.extend(report.warnings.iter().map(|it| format!("warning         {it}")));
     lines.extend(report.guard.blocked.iter().map(format_blocked_flow));
     if !report.without_multicast.is_empty() {
         let interfaces = report.without_multicast.join(", ");
@@ -57,9 +52,7 @@ pub fn render(report: &Report) -> String {
     for flow in report.recent_drops.iter().take(MAX_DROPPED_FLOWS) {
         let (peer, reason) = (flow.describe_peer(), &flow.reason);
         let (packets, age) = (flow.packets, flow.last_seen_seconds);
-        lines.push(format!(
-            "last dropped    {packets} {peer} as {reason}, {age}s ago"
-        ));
+        lines.push(format!("last dropped    {packets} {peer} as {reason}, {age}s ago"));
     }
     let unmatched: u64 = report.guard.unmatched.values().sum();
     if unmatched > 0 {
@@ -126,9 +119,7 @@ fn format_group_section(group: &GroupReport) -> Vec<String> {
     };
     let expires_in = group.rekey_sa_remaining_seconds;
     let expires_in = format_or_dash(expires_in.map(|seconds| format!("{seconds:.0} s")));
-    lines.push(format!(
-        "  last rekey    {last}; rekey SA ends in {expires_in}"
-    ));
+    lines.push(format!("  last rekey    {last}; rekey SA ends in {expires_in}"));
     if !group.traffic_keys.is_empty() {
         lines.push(format!(
             "  {:<12}{:<6}{:<4}{:<18}{:<10}{:>8}{:>9}{:>11}{:>11}",
@@ -211,10 +202,7 @@ mod tests {
             text.contains("not encrypted   5 for protected addresses, from addresses that no rule covers: 192.0.2.2 -> 10.1.2.2\n"),
             "{text}"
         );
-        assert!(
-            text.contains("last rekey    none since the registration; "),
-            "{text}"
-        );
+        assert!(text.contains("last rekey    none since the registration; "), "{text}");
         assert!(!render(&Report::default()).contains("not encrypted"));
     }
 }

@@ -37,20 +37,13 @@ impl Backend {
         let Ok(material) = KeyMaterial::new(Algorithm::Aes256Gcm, &[0x5a; 36]) else {
             return Self::Ring;
         };
-        let (ring, aws_lc) = (
-            Self::Ring.expand_key(&material),
-            Self::AwsLc.expand_key(&material),
-        );
+        let (ring, aws_lc) = (Self::Ring.expand_key(&material), Self::AwsLc.expand_key(&material));
         let (mut ring_best, mut aws_lc_best) = (Duration::MAX, Duration::MAX);
         for _ in 0..BENCHMARK_ROUNDS {
             ring_best = ring_best.min(benchmark_round(ring.as_ref()));
             aws_lc_best = aws_lc_best.min(benchmark_round(aws_lc.as_ref()));
         }
-        if aws_lc_best < ring_best {
-            Self::AwsLc
-        } else {
-            Self::Ring
-        }
+        if aws_lc_best < ring_best { Self::AwsLc } else { Self::Ring }
     }
 
     fn cipher_factory(self) -> CipherFactory {
@@ -212,10 +205,7 @@ mod tests {
             payload.extend_from_slice(&icv);
             assert_eq!(aead.open(&nonce, &aad, &mut payload.clone()), Ok(()));
             payload[0] ^= 1;
-            assert_eq!(
-                aead.open(&nonce, &aad, &mut payload),
-                Err(AuthenticationFailed)
-            );
+            assert_eq!(aead.open(&nonce, &aad, &mut payload), Err(AuthenticationFailed));
         }
     }
 

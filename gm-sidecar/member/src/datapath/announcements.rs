@@ -54,10 +54,7 @@ impl RawSockets {
             let socket = Socket::new(domain, Type::RAW.nonblocking(), Some(protocol))?;
             socket.set_mark(mark).map(|()| socket)
         };
-        Ok(Self {
-            ipv4: open(Domain::IPV4)?,
-            ipv6: open(Domain::IPV6).ok(),
-        })
+        Ok(Self { ipv4: open(Domain::IPV4)?, ipv6: open(Domain::IPV6).ok() })
     }
 
     /// A failure is like a loss on the path: the receiver drops the flow, and counts that.

@@ -85,11 +85,7 @@ struct ArrivalRate {
 
 impl ArrivalRate {
     fn new(now: Instant) -> Self {
-        Self {
-            window_start: now,
-            arrivals: 0,
-            is_high: false,
-        }
+        Self { window_start: now, arrivals: 0, is_high: false }
     }
 
     /// Updates the rate estimate with the number of packets received since the last call.
@@ -116,10 +112,7 @@ struct PollBudget {
 
 impl PollBudget {
     fn new(now: Instant) -> Self {
-        Self {
-            remaining: MAX_POLL_BUDGET,
-            refilled_at: now,
-        }
+        Self { remaining: MAX_POLL_BUDGET, refilled_at: now }
     }
 
     /// Refills the busy-poll time budget. Returns whether it covers one `BUSY_POLL_DURATION`.
@@ -251,8 +244,7 @@ impl BusyPoll {
         self.short_waits = if elapsed < STEADY_TRAFFIC_MAX_GAP {
             (self.short_waits + 1).min(4 * MIN_SHORT_WAITS_TO_BUSY_POLL)
         } else {
-            self.short_waits
-                .saturating_sub(MIN_SHORT_WAITS_TO_BUSY_POLL)
+            self.short_waits.saturating_sub(MIN_SHORT_WAITS_TO_BUSY_POLL)
         };
     }
 }
@@ -304,10 +296,7 @@ mod tests {
         let spins = count_unsuccessful_spins(&mut budget, start, 10_000);
         let limit = STEP * 10_000 / POLL_BUDGET_DIVISOR + MAX_POLL_BUDGET;
         assert!(BUSY_POLL_DURATION * spins <= limit, "{spins} spins");
-        assert!(
-            BUSY_POLL_DURATION * (spins + 2) > limit - MAX_POLL_BUDGET,
-            "{spins} spins"
-        );
+        assert!(BUSY_POLL_DURATION * (spins + 2) > limit - MAX_POLL_BUDGET, "{spins} spins");
     }
 
     #[test]
@@ -348,35 +337,28 @@ mod tests {
             busy_poll.record_batch(
                 Instant::now(),
                 0,
-                BatchStats {
-                    reads: packets,
-                    bytes,
-                    more: false,
-                },
+                BatchStats { reads: packets, bytes, more: false },
             );
             busy_poll.is_traffic_sparse()
         };
         assert!(is_sparse(true, 1, 100));
         assert!(!is_sparse(true, 2, 200), "two packets");
         assert!(!is_sparse(true, 1, 60_000), "a burst");
-        assert!(
-            !is_sparse(false, 1, 100),
-            "a packet that was already queued"
-        );
+        assert!(!is_sparse(false, 1, 100), "a packet that was already queued");
     }
 
     #[test]
     fn thread_that_is_idle_or_has_one_cpu_does_not_busy_poll() {
         let polls = |is_high_load, single_cpu| {
             let mut timeouts = Vec::new();
-            BusyPoll {
-                single_cpu,
-                ..BusyPoll::new()
-            }
-            .wait(is_high_load, PollTimeout::NONE, |timeout| {
-                timeouts.push(timeout);
-                0
-            });
+            BusyPoll { single_cpu, ..BusyPoll::new() }.wait(
+                is_high_load,
+                PollTimeout::NONE,
+                |timeout| {
+                    timeouts.push(timeout);
+                    0
+                },
+            );
             assert_eq!(timeouts.pop(), Some(PollTimeout::NONE));
             timeouts.len()
         };
@@ -386,17 +368,11 @@ mod tests {
 
     #[test]
     fn thread_busy_polls_only_between_back_to_back_requests_on_a_free_cpu() {
-        let mut busy_poll = BusyPoll {
-            single_cpu: false,
-            ..BusyPoll::new()
-        };
+        let mut busy_poll = BusyPoll { single_cpu: false, ..BusyPoll::new() };
         let now = Instant::now();
         for wait in [STEP, STEP * 9].repeat(100) {
             busy_poll.record_wait(wait);
-            assert!(
-                !busy_poll.should_busy_poll(false, now),
-                "1,000 requests a second"
-            );
+            assert!(!busy_poll.should_busy_poll(false, now), "1,000 requests a second");
         }
         (0..10).for_each(|_| busy_poll.record_wait(STEP));
         assert!(busy_poll.should_busy_poll(false, now));

@@ -58,17 +58,11 @@ pub enum StartError {
     Tun { name: String, source: io::Error },
     /// A socket could not be opened or configured.
     #[error("cannot open the {what} socket")]
-    Socket {
-        what: &'static str,
-        source: io::Error,
-    },
+    Socket { what: &'static str, source: io::Error },
     /// Neither UDP nor raw ESP is enabled, or no address family is available.
     #[error("cannot open any ESP socket: UDP and raw ESP are both disabled or unavailable")]
     NoEspSocket,
     /// A thread could not be started.
     #[error("cannot start the {what} packet thread")]
-    Thread {
-        what: &'static str,
-        source: io::Error,
-    },
+    Thread { what: &'static str, source: io::Error },
 }

@@ -27,10 +27,8 @@ pub struct DatapathFds {
 impl DatapathFds {
     pub(super) fn open(config: &Config) -> Result<Self, StartError> {
         let devices = sys::open_tun(&config.tun_name, config.queues);
-        let devices = devices.map_err(|source| StartError::Tun {
-            name: config.tun_name.clone(),
-            source,
-        })?;
+        let devices =
+            devices.map_err(|source| StartError::Tun { name: config.tun_name.clone(), source })?;
         let sockets = devices.iter().map(|_| Sockets::open(config).map(Arc::new));
         Ok(Self {
             sockets: sockets.collect::<Result<_, _>>()?,

@@ -132,16 +132,11 @@ impl Handle {
         let offloads = tuns.first().map(|tun| sys::enable_offloads(tun));
         let offloads = offloads.unwrap_or_default();
         let provider = CipherProvider::select_fastest();
-        tracing::info!(
-            library = provider.backend().name(),
-            "packet cipher selected"
-        );
+        tracing::info!(library = provider.backend().name(), "packet cipher selected");
         let empty = InstalledDataPlane::empty(config.link_mtu);
         let shared = DatapathState::new(empty, MAX_REPLAY_WINDOWS, config.queues);
-        let shared = shared.map_err(|error| StartError::Thread {
-            what: "sending",
-            source: error.into(),
-        })?;
+        let shared =
+            shared.map_err(|error| StartError::Thread { what: "sending", source: error.into() })?;
         let shared = Arc::new(shared);
         let (unknown_sender, unknown_receiver) = mpsc::channel(16);
         let (ike_sender, ike_receiver) = mpsc::channel(IKE_QUEUE_LEN);
@@ -185,10 +180,8 @@ impl Handle {
                 multicast_interface: config.multicast_interface,
             };
             let what = "packet";
-            let worker = Worker::new(receiver, sender).map_err(|error| StartError::Thread {
-                what,
-                source: error.into(),
-            })?;
+            let worker = Worker::new(receiver, sender)
+                .map_err(|error| StartError::Thread { what, source: error.into() })?;
             handle.spawn(&format!("getvpn-queue-{queue}"), what, move || worker.run())?;
         }
         Ok(handle)
@@ -210,10 +203,7 @@ impl Handle {
 
     /// Configures a newly created TUN device and its sockets.
     pub(super) fn configure_tun_and_sockets(&self) -> Result<(), StartError> {
-        let tun_error = |source| StartError::Tun {
-            name: self.tun_name.clone(),
-            source,
-        };
+        let tun_error = |source| StartError::Tun { name: self.tun_name.clone(), source };
         if let Some(socket) = self.socket_for_ioctl() {
             if let Err(error) = tun_netlink::set_queue_length(self.tun_index, TUN_QUEUE_LEN) {
                 tracing::warn!(%error, "cannot increase the TUN device's queue length; bursts may lose packets");
@@ -224,10 +214,7 @@ impl Handle {
             sys::bring_up(socket, &self.tun_name).map_err(tun_error)?;
         }
         self.attach_steering_filters(DEFAULT_SENDER_ID_BITS)
-            .map_err(|source| StartError::Socket {
-                what: "UDP port 4500",
-                source,
-            })?;
+            .map_err(|source| StartError::Socket { what: "UDP port 4500", source })?;
         self.sync_tun_mtu();
         Ok(())
     }
@@ -238,13 +225,7 @@ impl Handle {
     }
 
     pub(crate) fn tun_writer(&self) -> TunWriter {
-        TunWriter(
-            self.fds
-                .devices
-                .first()
-                .map(Arc::downgrade)
-                .unwrap_or_default(),
-        )
+        TunWriter(self.fds.devices.first().map(Arc::downgrade).unwrap_or_default())
     }
 
     pub(crate) fn peer_handle(&self) -> super::PeerHandle {
@@ -281,10 +262,7 @@ impl Handle {
         self.shared.wake_all();
         self.sync_tun_mtu();
         if let Some(sa) = data_plane.associations.first()
-            && sa.sender_id_bits
-                != self
-                    .sender_id_bits
-                    .swap(sa.sender_id_bits, Ordering::Relaxed)
+            && sa.sender_id_bits != self.sender_id_bits.swap(sa.sender_id_bits, Ordering::Relaxed)
             && let Err(error) = self.attach_steering_filters(sa.sender_id_bits)
         {
             tracing::warn!(%error, "cannot distribute packets over the queues by sender");
@@ -360,11 +338,7 @@ impl Handle {
             .map(|sa| SaStatistics {
                 spi: sa.spi,
                 totals: sa.counters.read(),
-                remaining_ivs: sa
-                    .senders
-                    .iter()
-                    .map(|(_, counter)| counter.remaining_ivs())
-                    .min(),
+                remaining_ivs: sa.senders.iter().map(|(_, counter)| counter.remaining_ivs()).min(),
             })
             .collect()
     }
@@ -395,10 +369,7 @@ impl Handle {
     /// Returns whether ESP can be sent and received with `encapsulation`. Raw ESP requires
     /// `CAP_NET_RAW`.
     pub fn supports_encapsulation(&self, encapsulation: Encapsulation) -> bool {
-        self.fds
-            .sockets
-            .iter()
-            .all(|sockets| sockets.supports_encapsulation(encapsulation))
+        self.fds.sockets.iter().all(|sockets| sockets.supports_encapsulation(encapsulation))
     }
 
     pub fn tun_name(&self) -> &str {

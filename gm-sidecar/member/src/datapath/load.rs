@@ -24,13 +24,7 @@ pub(super) struct LoadMeter {
 
 impl LoadMeter {
     pub(super) fn new(now: Instant) -> Self {
-        Self {
-            window_start: now,
-            packets: 0,
-            bytes: 0,
-            saturated: false,
-            high_until: now,
-        }
+        Self { window_start: now, packets: 0, bytes: 0, saturated: false, high_until: now }
     }
 
     /// Updates the load measurement after a batch of reads. Returns whether the load is high enough
@@ -59,13 +53,7 @@ impl LoadMeter {
             {
                 self.high_until = now + Duration::from_millis(HIGH_LOAD_HOLD_TIME_MS.into());
             }
-            *self = Self {
-                window_start: now,
-                packets,
-                bytes,
-                saturated: backlogged,
-                ..*self
-            };
+            *self = Self { window_start: now, packets, bytes, saturated: backlogged, ..*self };
         }
         now < self.high_until
     }

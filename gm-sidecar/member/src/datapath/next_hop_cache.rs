@@ -65,11 +65,7 @@ struct CacheEntry {
 
 impl CacheEntry {
     fn is_fresh(&self, now: Instant) -> bool {
-        let ttl = if self.next_hop.is_some() {
-            ENTRY_TTL
-        } else {
-            NEGATIVE_ENTRY_TTL
-        };
+        let ttl = if self.next_hop.is_some() { ENTRY_TTL } else { NEGATIVE_ENTRY_TTL };
         now.saturating_duration_since(self.created_at) < ttl
     }
 }
@@ -118,13 +114,7 @@ impl NextHopCache {
             let sent = through_stack(batch);
             let to = sockets.read_captured_next_hop(route);
             sockets.set_frame_capture_enabled(false)?;
-            self.entries.insert(
-                key,
-                CacheEntry {
-                    created_at: now,
-                    next_hop: to,
-                },
-            );
+            self.entries.insert(key, CacheEntry { created_at: now, next_hop: to });
             return sent;
         };
         let sent_bytes = entry.next_hop.as_ref().map_or(0, |to| {
@@ -155,11 +145,7 @@ impl Sockets {
         for group in RTNETLINK_GROUPS {
             changes.add_membership(group)?;
         }
-        let sockets = Self {
-            sender,
-            capture,
-            changes,
-        };
+        let sockets = Self { sender, capture, changes };
         sockets.set_frame_capture_enabled(false)?;
         Ok(sockets)
     }
@@ -223,10 +209,7 @@ fn next_hop_from_frame(
         return None;
     }
     let address = *ethernet.first_chunk()?;
-    Some(sys::ethernet_sockaddr(
-        u32::try_from(link.ifindex()).ok()?,
-        address,
-    ))
+    Some(sys::ethernet_sockaddr(u32::try_from(link.ifindex()).ok()?, address))
 }
 
 /// Returns a filter that accepts outgoing ESP over IPv4.
@@ -313,11 +296,7 @@ mod tests {
             ip("address add 192.0.2.1/24 dev eth0");
             ip("neighbour add 192.0.2.2 lladdr 02:00:00:00:00:02 dev eth0");
             let arrived = open_peer_capture();
-            let esp = EspSockets::open(&Config {
-                udp: false,
-                raw: true,
-                ..Config::default()
-            });
+            let esp = EspSockets::open(&Config { udp: false, raw: true, ..Config::default() });
             let esp = esp.expect("sockets");
             let mut cache = NextHopCache::default();
             let mut exchange = || exchange(&mut cache, &esp, &arrived);

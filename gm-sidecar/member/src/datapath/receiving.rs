@@ -139,16 +139,12 @@ impl Receiver {
         now: Instant,
     ) -> BatchStats {
         let installed = self.shared.installed.load();
-        state
-            .inbound
-            .update_peers(&installed, &self.shared.peers.load());
+        state.inbound.update_peers(&installed, &self.shared.peers.load());
         if state.generation != installed.generation() {
             state.generation = installed.generation();
             state.inbound.prune_replay_windows(&installed);
         }
-        state
-            .inbound
-            .set_accept_multicast_over_unicast(self.shared.copies.load().accepts_copies);
+        state.inbound.set_accept_multicast_over_unicast(self.shared.copies.load().accepts_copies);
         let announcements = self.shared.announcements.load();
         let mut batch = ReceiveBatch {
             announced: (announcements.table.as_ref()).filter(|_| !self.shared.is_stopping()),
@@ -164,11 +160,7 @@ impl Receiver {
             fast_path_limiter: &mut state.fast_path_limiter,
         };
         let more = self.receive_batch(&mut batch, ready, &mut state.queue);
-        BatchStats {
-            reads: batch.arrivals,
-            bytes: batch.bytes,
-            more,
-        }
+        BatchStats { reads: batch.arrivals, bytes: batch.bytes, more }
     }
 
     /// Reads a limited number of packets from each ready socket. Then writes some of the queued
@@ -233,9 +225,7 @@ impl Receiver {
             self.receive_datagrams(batch, rx_buffer, socket, source)
         };
         let more = more && batch.max_packets > 1;
-        queue.enqueue(more, |buffer, ranges| {
-            self.write_to_tun(batch, buffer, ranges)
-        });
+        queue.enqueue(more, |buffer, ranges| self.write_to_tun(batch, buffer, ranges));
         more
     }
 
@@ -263,14 +253,9 @@ impl Receiver {
         socket: RawFd,
     ) -> bool {
         let mut lengths = [0; sys::MAX_RECV_BATCH];
-        let free = rx_buffer
-            .buffer
-            .get_mut(rx_buffer.used..)
-            .unwrap_or_default();
-        let max_packets = lengths
-            .len()
-            .min(batch.max_packets)
-            .min(free.len() / FAST_PATH_BUFFER_LEN);
+        let free = rx_buffer.buffer.get_mut(rx_buffer.used..).unwrap_or_default();
+        let max_packets =
+            lengths.len().min(batch.max_packets).min(free.len() / FAST_PATH_BUFFER_LEN);
         let lengths = lengths.get_mut(..max_packets).unwrap_or_default();
         let Ok(received) = sys::receive_batch(socket, free, FAST_PATH_BUFFER_LEN, lengths) else {
             return false;
@@ -324,12 +309,7 @@ impl Receiver {
     ) {
         if received.truncated {
             let peer = Some(received.source.ip());
-            self.count_drop(
-                DropReason::ReceiveTruncated,
-                peer,
-                received.length,
-                batch.now,
-            );
+            self.count_drop(DropReason::ReceiveTruncated, peer, received.length, batch.now);
             return;
         }
         let end = start + received.length;
@@ -418,10 +398,7 @@ impl Receiver {
                 return None;
             }
         }
-        match batch
-            .inbound
-            .process_packet(batch.installed, batch.now, outer, packet)
-        {
+        match batch.inbound.process_packet(batch.installed, batch.now, outer, packet) {
             Ok(inner) => {
                 let is_held = batch.announced.is_some_and(|table| {
                     let decrypted = packet.get(inner.clone()).unwrap_or_default();
@@ -431,15 +408,9 @@ impl Receiver {
             }
             Err(rejection) => {
                 if let Some(offender) = rejection.offender {
-                    self.shared
-                        .record_replayed_packet_sender(self.queue, offender);
+                    self.shared.record_replayed_packet_sender(self.queue, offender);
                 }
-                self.count_drop(
-                    rejection.reason,
-                    Some(outer.source),
-                    packet.len(),
-                    batch.now,
-                );
+                self.count_drop(rejection.reason, Some(outer.source), packet.len(), batch.now);
                 if let (DropReason::UnknownSpi, Some(spi)) = (rejection.reason, rejection.spi) {
                     let due = batch
                         .last_report
@@ -473,12 +444,7 @@ impl Receiver {
             message: message.to_vec(),
         };
         if self.ike.try_send(datagram).is_err() {
-            self.count_drop(
-                DropReason::IkeDatagram,
-                Some(source.ip()),
-                message.len(),
-                now,
-            );
+            self.count_drop(DropReason::IkeDatagram, Some(source.ip()), message.len(), now);
         }
     }
 }

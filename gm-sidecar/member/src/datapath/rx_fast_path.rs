@@ -32,11 +32,7 @@ pub(super) fn parse_flow(packet: &[u8], header: &Header) -> Option<EspFlow> {
         return None;
     };
     let spi = u32::from_be_bytes(*packet.get(header.header_length..)?.first_chunk()?);
-    Some(EspFlow {
-        source,
-        destination,
-        spi,
-    })
+    Some(EspFlow { source, destination, spi })
 }
 
 /// The authenticated flows that should take the fast path.
@@ -76,11 +72,7 @@ impl FlowRateLimiter {
 
 impl RxFastPath {
     pub(super) fn new(sockets: Vec<Arc<Sockets>>) -> Self {
-        Self {
-            sockets,
-            is_enabled: OnceLock::new(),
-            flows: Mutex::default(),
-        }
+        Self { sockets, is_enabled: OnceLock::new(), flows: Mutex::default() }
     }
 
     pub(super) fn add_flow(&self, flow: EspFlow, now: Instant) {
@@ -104,10 +96,7 @@ impl RxFastPath {
             }
             result.is_ok()
         };
-        flows
-            .into_iter()
-            .filter(|_| *self.is_enabled.get_or_init(enable))
-            .collect()
+        flows.into_iter().filter(|_| *self.is_enabled.get_or_init(enable)).collect()
     }
 }
 
@@ -165,12 +154,8 @@ mod tests {
             ip("link set far up");
             ip("link set eth0 up");
             ip("address add 192.0.2.1/24 dev eth0");
-            let sockets = Sockets::open(&Config {
-                udp: false,
-                raw: true,
-                mark: 0x47,
-                ..Config::default()
-            });
+            let sockets =
+                Sockets::open(&Config { udp: false, raw: true, mark: 0x47, ..Config::default() });
             let sockets = Arc::new(sockets.expect("sockets"));
             let fast_path = RxFastPath::new(vec![Arc::clone(&sockets)]);
             let mut desired = ruleset(Default::default());

@@ -84,18 +84,8 @@ impl Sender {
     /// Reads a batch of packets from the TUN device, encrypts them and sends them. Large packets
     /// may stay queued until the next call.
     pub(super) fn send(&self, state: &mut SendState<'_>, mode: SendMode) -> BatchStats {
-        let SendState {
-            outbound,
-            announcer,
-            wire,
-            backlog,
-            is_corked,
-        } = state;
-        let max_reads = if mode == SendMode::Single {
-            1
-        } else {
-            MAX_READS_PER_BATCH
-        };
+        let SendState { outbound, announcer, wire, backlog, is_corked } = state;
+        let max_reads = if mode == SendMode::Single { 1 } else { MAX_READS_PER_BATCH };
         let installed = self.shared.installed.load();
         outbound.update_peers(&installed, &self.shared.peers.load());
         let now = Instant::now();
@@ -156,17 +146,11 @@ impl Sender {
         };
         let (packets, bytes) = outbound.take_sent_totals();
         if packets > 0 {
-            self.shared
-                .traffic_counters(self.queue)
-                .add_sent(packets, bytes);
+            self.shared.traffic_counters(self.queue).add_sent(packets, bytes);
         }
         if failed {
             std::thread::sleep(READ_ERROR_BACKOFF);
         }
-        BatchStats {
-            reads,
-            bytes,
-            more: reads == MAX_READS_PER_BATCH || !backlog.is_empty(),
-        }
+        BatchStats { reads, bytes, more: reads == MAX_READS_PER_BATCH || !backlog.is_empty() }
     }
 }

@@ -108,9 +108,7 @@ impl DatapathState {
             announcements: ArcSwap::default(),
             drops: Arc::new(DropCounters::default()),
             windows: Arc::new(ReplayWindows::new(senders, queues)),
-            queues: (0..queues.count())
-                .map(|_| Queue::new())
-                .collect::<nix::Result<_>>()?,
+            queues: (0..queues.count()).map(|_| Queue::new()).collect::<nix::Result<_>>()?,
             activated: OnceLock::new(),
             stop: AtomicBool::new(false),
         })
@@ -138,11 +136,7 @@ impl DatapathState {
     /// Passes an ICMP "packet too big" error to all send threads. Each thread updates its path MTU
     /// cache before it sends the next batch.
     pub(super) fn publish_pmtu_report(&self, report: IcmpPacketTooBig) {
-        for Queue {
-            pmtu_mailbox: paths,
-            ..
-        } in &self.queues
-        {
+        for Queue { pmtu_mailbox: paths, .. } in &self.queues {
             let mut reports = lock(&paths.reports);
             // Drop the path MTU report if too many are pending. The router sends a new ICMP error
             // for each oversized packet.
@@ -167,10 +161,7 @@ impl DatapathState {
 
     /// Returns the traffic totals of each queue.
     pub(super) fn totals_per_queue(&self) -> Vec<TrafficTotals> {
-        self.queues
-            .iter()
-            .map(|queue| queue.totals.read())
-            .collect()
+        self.queues.iter().map(|queue| queue.totals.read()).collect()
     }
 
     /// Records the sender of a packet that failed an anti-replay check. Call this only from the
@@ -251,10 +242,8 @@ impl PeerHandle {
     }
 
     pub(crate) fn requires_pair_keys(&self, flow: &Flow, peer: IpAddr) -> bool {
-        self.0.upgrade().is_some_and(|it| {
-            it.installed
-                .load()
-                .refuses_group_keys(flow, peer, &it.peers.load())
-        })
+        self.0
+            .upgrade()
+            .is_some_and(|it| it.installed.load().refuses_group_keys(flow, peer, &it.peers.load()))
     }
 }

@@ -53,23 +53,13 @@ pub(super) enum SocketKind {
 }
 
 impl SocketKind {
-    pub(super) const ALL: [Self; 5] = [
-        Self::UdpV4,
-        Self::UdpV6,
-        Self::RawV4,
-        Self::RawV6,
-        Self::FastPath,
-    ];
+    pub(super) const ALL: [Self; 5] =
+        [Self::UdpV4, Self::UdpV6, Self::RawV4, Self::RawV6, Self::FastPath];
 }
 
 impl Sockets {
     pub(super) fn empty(mark: u32) -> Self {
-        Self {
-            udp: [Vec::new(), Vec::new()],
-            raw: [None, None],
-            fast_path: None,
-            mark,
-        }
+        Self { udp: [Vec::new(), Vec::new()], raw: [None, None], fast_path: None, mark }
     }
 
     /// Returns all sockets of one kind, for transfer to a replacement process. That process must
@@ -108,10 +98,7 @@ impl Sockets {
                         Ok(socket) => sockets.udp[family_index(family)].push(socket),
                         Err(error) if optional && is_family_unavailable(&error) => break,
                         Err(source) => {
-                            return Err(StartError::Socket {
-                                what: "UDP port 4500",
-                                source,
-                            });
+                            return Err(StartError::Socket { what: "UDP port 4500", source });
                         }
                     }
                 }
@@ -124,10 +111,7 @@ impl Sockets {
                     // does not need the capability.
                     Err(error) if error.kind() == io::ErrorKind::PermissionDenied => {}
                     Err(source) => {
-                        return Err(StartError::Socket {
-                            what: "raw ESP",
-                            source,
-                        });
+                        return Err(StartError::Socket { what: "raw ESP", source });
                     }
                 }
             }
@@ -159,10 +143,7 @@ impl Sockets {
             Encapsulation::Raw => self.raw[family_index(family)].as_ref(),
             Encapsulation::Udp => {
                 let sockets = &self.udp[family_index(family)];
-                usize::try_from(port_index)
-                    .ok()
-                    .and_then(|at| sockets.get(at))
-                    .or(sockets.first())
+                usize::try_from(port_index).ok().and_then(|at| sockets.get(at)).or(sockets.first())
             }
         }
     }
@@ -249,11 +230,8 @@ impl Sockets {
 
     /// Returns the path MTU to `destination` that the kernel learned from ICMP.
     pub(super) fn path_mtu(&self, destination: IpAddr) -> io::Result<u16> {
-        let socket = Socket::new(
-            socket_domain(Family::from_address(destination)),
-            Type::DGRAM,
-            None,
-        )?;
+        let socket =
+            Socket::new(socket_domain(Family::from_address(destination)), Type::DGRAM, None)?;
         set_mark(&socket, self.mark)?;
         socket.connect(&SocketAddr::new(destination, 4500).into())?;
         sys::path_mtu(socket.as_raw_fd(), destination.is_ipv6())
@@ -268,11 +246,7 @@ fn is_family_unavailable(error: &io::Error) -> bool {
 }
 
 fn set_mark(socket: &Socket, mark: u32) -> io::Result<()> {
-    if mark == 0 {
-        Ok(())
-    } else {
-        socket.set_mark(mark)
-    }
+    if mark == 0 { Ok(()) } else { socket.set_mark(mark) }
 }
 
 fn open_udp(config: &Config, family: Family, port: u16) -> io::Result<Socket> {

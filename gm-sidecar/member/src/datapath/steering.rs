@@ -45,12 +45,7 @@ pub(super) fn attach_steering_filters(
     fast_path_mark: u32,
     (queue, queues, sender_id_bits): (usize, QueueCount, u8),
 ) -> io::Result<()> {
-    let RxSocket {
-        socket,
-        family,
-        encapsulation,
-        is_fast_path,
-    } = *source;
+    let RxSocket { socket, family, encapsulation, is_fast_path } = *source;
     let to_queue = queue_index_instructions(queues, sender_id_bits);
     // Load the first four bytes of the IV, which contain the Sender-ID. Valid ESP and IKE packets
     // are always long enough. Shorter packets go to queue 0, where the socket filter drops them.
@@ -58,39 +53,23 @@ pub(super) fn attach_steering_filters(
         (Encapsulation::Udp, _) => vec![(LOAD_32_BITS, UDP_HEADER_LEN + IV_OFFSET, 0)],
         // Skip the IP header, which raw IPv4 sockets include in the packet.
         (Encapsulation::Raw, Family::V4) => {
-            vec![
-                (LOAD_IPV4_HEADER_LEN, 0, 0),
-                (LOAD_32_BITS_INDEXED, IV_OFFSET, 0),
-            ]
+            vec![(LOAD_IPV4_HEADER_LEN, 0, 0), (LOAD_32_BITS_INDEXED, IV_OFFSET, 0)]
         }
         (Encapsulation::Raw, Family::V6) => vec![(LOAD_32_BITS, IV_OFFSET, 0)],
     };
     instructions.extend(to_queue);
-    instructions.push((
-        JUMP_UNLESS_EQUAL,
-        u32::try_from(queue).map_err(io::Error::other)?,
-        1,
-    ));
+    instructions.push((JUMP_UNLESS_EQUAL, u32::try_from(queue).map_err(io::Error::other)?, 1));
     if is_fast_path {
         // This `AF_PACKET` socket must receive only the packets that nftables has marked for it.
         // For any other packet, jump to the final instruction, which drops it. The program is short
         // enough for a `u8` jump offset.
-        let is_marked = (
-            JUMP_UNLESS_EQUAL,
-            fast_path_mark,
-            (instructions.len() + 1) as u8,
-        );
+        let is_marked = (JUMP_UNLESS_EQUAL, fast_path_mark, (instructions.len() + 1) as u8);
         instructions.splice(..0, [(LOAD_32_BITS, MARK_OFFSET, 0), is_marked]);
     }
     socket.attach_filter(&build_filter(&instructions))?;
     if encapsulation == Encapsulation::Udp {
         let return_queue = (libc::BPF_RET | libc::BPF_A, 0, 0);
-        let select = [
-            (LOAD_32_BITS, IV_OFFSET, 0),
-            to_queue[0],
-            to_queue[1],
-            return_queue,
-        ];
+        let select = [(LOAD_32_BITS, IV_OFFSET, 0), to_queue[0], to_queue[1], return_queue];
         let mut select = select.map(|(code, operand, jump_if_false)| sock_filter {
             code: code as u16,
             jt: 0,

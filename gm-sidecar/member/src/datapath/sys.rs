@@ -63,20 +63,11 @@ pub fn set_nice(nice: i32) -> io::Result<()> {
 pub(super) fn path_mtu(socket: RawFd, v6: bool) -> io::Result<u16> {
     let mut value: libc::c_int = 0;
     let mut length = size_of::<libc::c_int>() as libc::socklen_t;
-    let (level, option) = if v6 {
-        (libc::IPPROTO_IPV6, libc::IPV6_MTU)
-    } else {
-        (libc::IPPROTO_IP, libc::IP_MTU)
-    };
+    let (level, option) =
+        if v6 { (libc::IPPROTO_IPV6, libc::IPV6_MTU) } else { (libc::IPPROTO_IP, libc::IP_MTU) };
     // SAFETY: `value` and `length` outlive the call, and `length` is the size of `value`.
     check_syscall(unsafe {
-        libc::getsockopt(
-            socket,
-            level,
-            option,
-            (&raw mut value).cast(),
-            &raw mut length,
-        )
+        libc::getsockopt(socket, level, option, (&raw mut value).cast(), &raw mut length)
     })?;
     Ok(u16::try_from(value).unwrap_or(u16::MAX))
 }
@@ -97,11 +88,7 @@ pub(super) fn ethernet_sockaddr(interface: u32, address: [u8; 6]) -> libc::socka
 }
 
 fn check_syscall(result: libc::c_int) -> io::Result<libc::c_int> {
-    if result < 0 {
-        Err(io::Error::last_os_error())
-    } else {
-        Ok(result)
-    }
+    if result < 0 { Err(io::Error::last_os_error()) } else { Ok(result) }
 }
 
 fn check_syscall_size(result: libc::ssize_t) -> io::Result<usize> {

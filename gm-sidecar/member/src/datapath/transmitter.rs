@@ -65,11 +65,7 @@ impl<'a> Transmitter<'a> {
             traffic_class: route.traffic_class,
             hop_limit: route.hop_limit,
             segment_size: None,
-            interface: if multicast {
-                self.multicast_interface
-            } else {
-                0
-            },
+            interface: if multicast { self.multicast_interface } else { 0 },
         };
         let port = match route.encapsulation {
             Encapsulation::Udp => self.udp_port,
@@ -100,10 +96,7 @@ impl<'a> Transmitter<'a> {
         if multicast || !self.gso_enabled.get() {
             return sys::send_without_gso(socket, to, &options, batch, segment_size);
         }
-        let gso_options = SendOptions {
-            segment_size: u16::try_from(segment_size).ok(),
-            ..options
-        };
+        let gso_options = SendOptions { segment_size: u16::try_from(segment_size).ok(), ..options };
         match sys::send(socket, to, &gso_options, batch) {
             // Disable GSO: the egress device lacks checksum offload, or the kernel lacks
             // `UDP_SEGMENT`.
@@ -121,10 +114,7 @@ impl<'a> Transmitter<'a> {
         let mut without_df = self.sockets_without_df.borrow_mut();
         let set_pmtu_mode =
             |mode| sys::set_option(socket, libc::IPPROTO_IP, libc::IP_MTU_DISCOVER, mode);
-        match (
-            without_df.iter().position(|known| *known == socket),
-            dont_fragment,
-        ) {
+        match (without_df.iter().position(|known| *known == socket), dont_fragment) {
             (None, false) => {
                 set_pmtu_mode(libc::IP_PMTUDISC_DONT)?;
                 without_df.push(socket);

@@ -42,11 +42,7 @@ pub(super) fn write_packets_to_tun(
         let mut parts = [IoSlice::new(&[]); MAX_SEGMENTS + 1];
         parts[0] = IoSlice::new(run.headers());
         for (part, range) in parts.iter_mut().skip(1).zip(current) {
-            *part = IoSlice::new(
-                buffer
-                    .get(range.start + run.skip..range.end)
-                    .unwrap_or_default(),
-            );
+            *part = IoSlice::new(buffer.get(range.start + run.skip..range.end).unwrap_or_default());
         }
         match writev(tun, &parts[..=current.len()]) {
             Ok(_) => {

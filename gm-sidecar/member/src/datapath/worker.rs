@@ -45,11 +45,7 @@ impl Worker {
             receiver.shared.wake_fd(receiver.queue, ThreadRole::In),
             readable(WAKE_EPOLL_TOKEN),
         )?;
-        Ok(Self {
-            receiver,
-            sender,
-            epoll,
-        })
+        Ok(Self { receiver, sender, epoll })
     }
 
     /// Forwards packets until the data path is stopped.
@@ -62,27 +58,17 @@ impl Worker {
         while !shared.is_stopping() {
             if self
                 .epoll
-                .add(
-                    &self.sender.tun,
-                    EpollEvent::new(EpollFlags::EPOLLIN, TUN_EPOLL_TOKEN),
-                )
+                .add(&self.sender.tun, EpollEvent::new(EpollFlags::EPOLLIN, TUN_EPOLL_TOKEN))
                 .is_ok()
             {
-                self.forward_packets(
-                    &mut receiving,
-                    Some(&mut sending),
-                    &mut busy_poll,
-                    &mut load,
-                );
+                self.forward_packets(&mut receiving, Some(&mut sending), &mut busy_poll, &mut load);
                 // Ignore errors. Removal from epoll fails only if the descriptor was never added.
                 let _ = self.epoll.delete(&self.sender.tun);
             }
             let done = AtomicBool::new(false);
             thread::scope(|scope| {
                 let builder = thread::Builder::new().name(format!("getvpn-send-{queue}"));
-                if builder
-                    .spawn_scoped(scope, || self.run_send_loop(&done, &mut sending))
-                    .is_err()
+                if builder.spawn_scoped(scope, || self.run_send_loop(&done, &mut sending)).is_err()
                 {
                     // The send thread could not be spawned. Continue with one thread, which only
                     // reduces throughput.
@@ -128,10 +114,7 @@ impl Worker {
             let count = busy_poll.wait(is_high_load, timeout.into(), |timeout| {
                 self.epoll.wait(&mut events, timeout).unwrap_or(0)
             });
-            let ready = events
-                .iter()
-                .take(count)
-                .fold(0, |all, event| all | event.data());
+            let ready = events.iter().take(count).fold(0, |all, event| all | event.data());
             if ready & WAKE_EPOLL_TOKEN != 0 {
                 shared.handle_wake(*queue, ThreadRole::In);
             }
@@ -144,11 +127,7 @@ impl Worker {
             if let Some(sending) = &mut sending {
                 // After a wake-up, the sender erases the pair keys of removed SAs.
                 if ready & (TUN_EPOLL_TOKEN | WAKE_EPOLL_TOKEN) != 0 || has_unsent || arrivals > 1 {
-                    let mode = if is_sparse {
-                        SendMode::Single
-                    } else {
-                        SendMode::Batch
-                    };
+                    let mode = if is_sparse { SendMode::Single } else { SendMode::Batch };
                     batch += self.sender.send(sending, mode);
                 } else if ready == 0 && !has_work && !has_held {
                     sending.backlog.free_spare_buffers();
@@ -157,9 +136,8 @@ impl Worker {
             }
             busy_poll.record_batch(now, arrivals, batch);
             let totals = || shared.traffic_counters(*queue).read();
-            let is_high = load.update(now, batch.more, totals, || {
-                self.sender.sockets.is_congested()
-            });
+            let is_high =
+                load.update(now, batch.more, totals, || self.sender.sockets.is_congested());
             if is_high != is_high_load && !shared.is_stopping() {
                 return;
             }
@@ -167,9 +145,7 @@ impl Worker {
     }
 
     fn run_send_loop(&self, done: &AtomicBool, sending: &mut SendState<'_>) {
-        let Sender {
-            shared, queue, tun, ..
-        } = &self.sender;
+        let Sender { shared, queue, tun, .. } = &self.sender;
         let wake = shared.wake_fd(*queue, ThreadRole::Out);
         let mut sources = [tun.as_fd(), wake.as_fd()].map(|fd| PollFd::new(fd, PollFlags::POLLIN));
         let mut busy_poll = BusyPoll::new();

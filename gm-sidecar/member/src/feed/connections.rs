@@ -23,16 +23,12 @@ impl Feed {
             on_wire,
             is_with_new_owner: mark & (ENCRYPTED_FLOW | NEW_OWNER_FLOW) == NEW_OWNER_FLOW,
         };
-        let open = listed
-            .ok()
-            .map(|all| Vec::from_iter(all.into_iter().map(describe)));
+        let open = listed.ok().map(|all| Vec::from_iter(all.into_iter().map(describe)));
         self.update(|state| state.feed.handle_connections(vacated, open.as_deref()));
 
         // Without its rule, the packet would make the peer's address look like a member's.
-        let applied = self
-            .running()
-            .ok()
-            .and_then(|running| running.kernel.status().applied.clone());
+        let applied =
+            self.running().ok().and_then(|running| running.kernel.status().applied.clone());
         if let Some(applied) = applied.filter(|applied| !applied.elements.resets.is_empty()) {
             self.trigger_acks(|connection| applied.elements.resets.contains(&connection));
         }
@@ -59,10 +55,7 @@ impl Feed {
             return Ok(untranslated);
         }
         let call = Call::AdoptConnections {
-            services: untranslated
-                .iter()
-                .map(|connection| connection.destination)
-                .collect(),
+            services: untranslated.iter().map(|connection| connection.destination).collect(),
             hosts: adoption.hosts,
         };
         Ok(agent_channel::call(&call).unwrap_or_else(|error| {

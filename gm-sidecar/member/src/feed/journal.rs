@@ -50,10 +50,7 @@ impl Journal {
                 Response::Admitted { .. } | Response::Configured { .. } => return None,
             }
         }
-        Some(FeedState {
-            is_stale: true,
-            ..state?
-        })
+        Some(FeedState { is_stale: true, ..state? })
     }
 
     /// Saves `response`, which has not been applied to the `state` yet. If that fails, deletes the file,
@@ -81,8 +78,7 @@ impl Journal {
     ) -> io::Result<()> {
         // During an upgrade, the other node agent may have replaced the file.
         let is_usable = |(file, limit): &&(File, u64)| {
-            file.metadata()
-                .is_ok_and(|it| it.nlink() > 0 && it.len() < *limit)
+            file.metadata().is_ok_and(|it| it.nlink() > 0 && it.len() < *limit)
         };
         if self.open.as_ref().filter(is_usable).is_none() {
             self.rewrite(&Response::Snapshot(state().ok_or(io::ErrorKind::NotFound)?))?;
@@ -117,23 +113,15 @@ mod tests {
     /// Replaces the roster by 20 addresses that follow from `round`.
     fn change_roster(journal: &mut Journal, state: &mut FeedState, round: u16) {
         let members = (0..20).map(|host| IpAddr::from([0xfd00, 0, 0, 0, 0, 0, round, host]));
-        let new = FeedState {
-            members: members.collect(),
-            ..FeedState::default()
-        };
-        journal.record(&Response::Update(Update::diff(state, &new)), || {
-            Some(state.clone())
-        });
+        let new = FeedState { members: members.collect(), ..FeedState::default() };
+        journal.record(&Response::Update(Update::diff(state, &new)), || Some(state.clone()));
         *state = new;
     }
 
     fn load(directory: &Path) -> Option<FeedState> {
         let saved = Journal::new(directory, "shop/wan", 0).load()?;
         assert!(saved.is_stale);
-        Some(FeedState {
-            is_stale: false,
-            ..saved
-        })
+        Some(FeedState { is_stale: false, ..saved })
     }
 
     #[test]

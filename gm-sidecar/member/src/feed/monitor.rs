@@ -54,10 +54,7 @@ impl Feed {
                 let turn = self.take_turn().await;
                 // Probes to a new member would be unencrypted until the kernel knows it.
                 self.flush_in_turn(&turn).await.ok()?;
-                Some(
-                    self.block(&turn, move |feed| feed.handle_tick(ticks == 0))
-                        .await,
-                )
+                Some(self.block(&turn, move |feed| feed.handle_tick(ticks == 0)).await)
             };
             let mut tick = std::pin::pin!(tick);
             let probes = loop {
@@ -105,9 +102,7 @@ impl Feed {
         }
         let is_migrating = self.read(MemberFeed::is_migrating);
         let seen = match is_migrating {
-            true => self
-                .read_peers()
-                .and_then(|peers| Ok((peers, TcpSockets::list()?.open))),
+            true => self.read_peers().and_then(|peers| Ok((peers, TcpSockets::list()?.open))),
             false => Ok(Default::default()),
         };
         let probes =
@@ -148,14 +143,7 @@ impl Feed {
             })
         }));
         // Probe even from a quiet pod whose routes would cut it off.
-        peers.extend(
-            running
-                .kernel
-                .status()
-                .cut_off
-                .as_ref()
-                .and_then(|cut_off| cut_off.peer),
-        );
+        peers.extend(running.kernel.status().cut_off.as_ref().and_then(|cut_off| cut_off.peer));
         Ok(peers)
     }
 
@@ -173,10 +161,7 @@ impl Feed {
         let running = self.running()?;
         let now = clock::now();
         let status = running.kernel.status();
-        let rules = status
-            .applied
-            .as_ref()
-            .map(|applied| Arc::clone(&applied.rules));
+        let rules = status.applied.as_ref().map(|applied| Arc::clone(&applied.rules));
         let rules = rules.ok_or_else(|| io::Error::other("the tables are outdated"))?;
         let senders = status.statistics.plaintext_senders();
         let senders = senders.filter(|sender| now < sender.last_seen + PLAINTEXT_SENDER_WINDOW);
@@ -186,9 +171,7 @@ impl Feed {
         drop(status);
 
         let counters = lock(&running.roster).read_counters(FlowSet::all())?;
-        let counters = self
-            .lock_state()
-            .count_traffic(running, counters, &drops, now);
+        let counters = self.lock_state().count_traffic(running, counters, &drops, now);
         let (flows, seconds_since_overflow) = select_exposed(&counters);
         let is_active = |flow: &&DroppedPackets| {
             flow.direction == FlowDirection::Outbound && now < flow.last_seen + ACTIVE_DROP_WINDOW
@@ -201,11 +184,7 @@ impl Feed {
             networks: rules.pod.hosts.networks.clone(),
             network_policies: rules.network_policies.clone().unwrap_or_default(),
             plaintext_senders,
-            drops: drops
-                .iter()
-                .filter(is_active)
-                .map(|flow| flow.to_report(now))
-                .collect(),
+            drops: drops.iter().filter(is_active).map(|flow| flow.to_report(now)).collect(),
         })
     }
 }

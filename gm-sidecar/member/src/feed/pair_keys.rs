@@ -45,10 +45,7 @@ impl Feed {
 
 impl State {
     pub(super) fn publish_network_policies(&self, kernel: &Kernel) -> bool {
-        let policies = self
-            .network_policies
-            .clone()
-            .map(|it| self.feed.keys.restrict(it));
+        let policies = self.network_policies.clone().map(|it| self.feed.keys.restrict(it));
         kernel.update_rules(|it| it.network_policies = policies)
     }
 }
@@ -56,9 +53,7 @@ impl State {
 /// See [`gm_core::feed::Action::ForgetFlows`]. Blocks.
 pub(super) fn forget_flows(addresses: &BTreeSet<IpAddr>) -> io::Result<()> {
     conntrack::delete_matching(|entry| {
-        let mut ends = [entry.original.source, entry.reply.source]
-            .into_iter()
-            .flatten();
+        let mut ends = [entry.original.source, entry.reply.source].into_iter().flatten();
         entry.mark & ENCRYPTED_FLOW != 0 && ends.any(|end| addresses.contains(&end))
     })?;
     Ok(())
@@ -70,20 +65,18 @@ impl Running {
         let Some(peer) = counted.peer else {
             return false;
         };
-        [(0, counted.port), (counted.port, 0)]
-            .into_iter()
-            .all(|ports| {
-                // Rules between members match any address.
-                let flow = Flow {
-                    family: Family::from_address(peer),
-                    source: 0,
-                    destination: 0,
-                    protocol: counted.protocol,
-                    ports,
-                    has_ports: counted.port != 0,
-                    later_fragment: false,
-                };
-                self.peers.requires_pair_keys(&flow, peer)
-            })
+        [(0, counted.port), (counted.port, 0)].into_iter().all(|ports| {
+            // Rules between members match any address.
+            let flow = Flow {
+                family: Family::from_address(peer),
+                source: 0,
+                destination: 0,
+                protocol: counted.protocol,
+                ports,
+                has_ports: counted.port != 0,
+                later_fragment: false,
+            };
+            self.peers.requires_pair_keys(&flow, peer)
+        })
     }
 }

@@ -34,10 +34,7 @@ impl ProbeSocket {
             (Ipv4Addr::UNSPECIFIED, HELLO_PORT).into(),
         ];
         let socket = tokio::net::UdpSocket::bind(&addresses[..]).await?;
-        Ok(Self {
-            socket,
-            buffer: Vec::with_capacity(u16::MAX.into()),
-        })
+        Ok(Self { socket, buffer: Vec::with_capacity(u16::MAX.into()) })
     }
 
     pub(super) fn send_request(&self, peer: IpAddr, port: u8, mtu: usize) {
@@ -70,10 +67,7 @@ impl ProbeSocket {
             self.buffer.clear();
             let (length, source) = self.socket.recv_buf_from(&mut self.buffer).await?;
             let peer = source.ip().to_canonical();
-            let port = self
-                .buffer
-                .get(1)
-                .and_then(|it| it.checked_sub(HAS_PORT_INDEX));
+            let port = self.buffer.get(1).and_then(|it| it.checked_sub(HAS_PORT_INDEX));
             match self.buffer.first() {
                 Some(&PROBE_TYPE_REQUEST) if is_member(peer) => {
                     self.send(PROBE_TYPE_RESPONSE, port.unwrap_or(0), length, peer)
@@ -96,9 +90,7 @@ pub(super) fn send_address_announcements(addresses: &[IpAddr]) {
         let socket =
             UdpSocket::bind((local, 0)).and_then(|it| it.set_nonblocking(true).map(|()| it));
         for address in same {
-            let sent = socket
-                .as_ref()
-                .map(|it| it.send_to(&[], (*address, HELLO_PORT)));
+            let sent = socket.as_ref().map(|it| it.send_to(&[], (*address, HELLO_PORT)));
             if !matches!(sent, Ok(Ok(_))) {
                 tracing::debug!(%address, ?sent, "cannot announce this pod's address to a member");
             }

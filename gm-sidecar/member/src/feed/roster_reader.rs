@@ -24,10 +24,7 @@ pub(super) struct RosterReader {
 
 impl RosterReader {
     pub(super) fn new(member: &str) -> Self {
-        Self {
-            netlink: SetElementClient::default(),
-            member: member.to_owned(),
-        }
+        Self { netlink: SetElementClient::default(), member: member.to_owned() }
     }
 
     /// Returns the addresses to which the table lets no plaintext leave.
@@ -39,15 +36,10 @@ impl RosterReader {
 
     /// Returns the open connections that the table resets.
     pub(super) fn read_resets(&mut self) -> io::Result<BTreeSet<SocketPair>> {
-        let keys = BTreeSet::from_iter(
-            self.read_sets("resets", &FAMILIES)?
-                .into_iter()
-                .map(|it| it.key),
-        );
+        let keys =
+            BTreeSet::from_iter(self.read_sets("resets", &FAMILIES)?.into_iter().map(|it| it.key));
         let open = open_connections::list_on_wire()?.into_keys();
-        Ok(open
-            .filter(|it| keys.contains(&encode_fields(&set_key(*it))))
-            .collect())
+        Ok(open.filter(|it| keys.contains(&encode_fields(&set_key(*it)))).collect())
     }
 
     /// Reads the counters of the `sets`.
@@ -88,10 +80,7 @@ impl RosterReader {
     fn read_sets(&mut self, name: &str, suffixes: &[&str]) -> io::Result<Vec<ListedElement>> {
         let (table, mut elements) = (TableId::Roster.name(&self.member), Vec::new());
         for suffix in suffixes {
-            elements.extend(
-                self.netlink
-                    .list_elements(&table, format!("{name}_{suffix}"))?,
-            );
+            elements.extend(self.netlink.list_elements(&table, format!("{name}_{suffix}"))?);
         }
         Ok(elements)
     }
@@ -109,10 +98,7 @@ fn to_counter(
         } else {
             CounterKind::Classified
         },
-        flow: CountedFlow {
-            direction,
-            ..CountedFlow::overflow(treatment)
-        },
+        flow: CountedFlow { direction, ..CountedFlow::overflow(treatment) },
         bytes: element.bytes,
         idle_seconds: u32::try_from(timeout.saturating_sub(element.expires_in).as_secs())
             .unwrap_or(u32::MAX),
@@ -124,12 +110,7 @@ fn to_counter(
 pub(super) fn select_exposed(counters: &[FlowCounter]) -> (Vec<(Flow, u32)>, Option<u32>) {
     let (mut flows, mut overflows) = (Vec::new(), Vec::new());
     for counter in counters {
-        let CountedFlow {
-            direction,
-            protocol,
-            port,
-            ..
-        } = counter.flow;
+        let CountedFlow { direction, protocol, port, .. } = counter.flow;
         let reason = match counter.flow.treatment {
             Treatment::Outsider => ExposureReason::Outsider,
             Treatment::Migrating => ExposureReason::Migrating,
@@ -138,16 +119,9 @@ pub(super) fn select_exposed(counters: &[FlowCounter]) -> (Vec<(Flow, u32)>, Opt
             _ => continue,
         };
         match counter.flow.peer.filter(|_| protocol != 0) {
-            Some(peer) => flows.push((
-                Flow {
-                    reason,
-                    direction,
-                    peer,
-                    protocol,
-                    port,
-                },
-                counter.idle_seconds,
-            )),
+            Some(peer) => {
+                flows.push((Flow { reason, direction, peer, protocol, port }, counter.idle_seconds))
+            }
             None => overflows.push(counter.idle_seconds),
         }
     }

@@ -36,10 +36,8 @@ impl Feed {
                 let feed = self.clone();
                 has_attempts =
                     run_blocking(move || feed.forget_attempts_to_removed_endpoints()).await;
-                let (exhausted, unreachable) = (
-                    abort_exhausted_attempts().await,
-                    abort_attempts_to_unreachable_hosts().await,
-                );
+                let (exhausted, unreachable) =
+                    (abort_exhausted_attempts().await, abort_attempts_to_unreachable_hosts().await);
                 match exhausted.and(unreachable) {
                     Ok(has_encrypted_attempts) => has_attempts |= has_encrypted_attempts,
                     Err(error) => tracing::debug!(%error, "cannot abort connection attempts"),
@@ -54,17 +52,8 @@ impl Feed {
         let is_removed = |entry: &ConntrackEntry| {
             let (_, endpoint) = unanswered_attempt(entry)?;
             has_attempts.set(true);
-            let service = (
-                entry.original.destination?,
-                entry.original.destination_port?,
-            );
-            Some(
-                !self
-                    .lock_state()
-                    .feed
-                    .tcp_endpoints(service.into())?
-                    .contains(&endpoint),
-            )
+            let service = (entry.original.destination?, entry.original.destination_port?);
+            Some(!self.lock_state().feed.tcp_endpoints(service.into())?.contains(&endpoint))
         };
         if let Err(error) = conntrack::delete_matching(|it| is_removed(it) == Some(true)) {
             tracing::debug!(%error, "cannot redirect the pod's connection attempts");
@@ -158,9 +147,5 @@ fn count_syn_retransmissions() -> Option<u64> {
     let text = std::fs::read_to_string("/proc/thread-self/net/netstat").ok()?;
     let mut lines = text.lines().filter(|it| it.starts_with("TcpExt:"));
     let mut fields = lines.next()?.split(' ').zip(lines.next()?.split(' '));
-    fields
-        .find(|(name, _)| *name == "TCPSynRetrans")?
-        .1
-        .parse()
-        .ok()
+    fields.find(|(name, _)| *name == "TCPSynRetrans")?.1.parse().ok()
 }

@@ -59,11 +59,7 @@ pub(super) async fn abort_attempts_to_unreachable_hosts() -> io::Result<bool> {
         // An attempt may have moved to another endpoint in the meantime.
         let attempts = run_blocking(list_encrypted_attempts).await?;
         run_blocking(move || {
-            abort_attempts(|it| {
-                attempts
-                    .get(&it)
-                    .is_some_and(|it| unreachable.contains(&it.ip()))
-            })
+            abort_attempts(|it| attempts.get(&it).is_some_and(|it| unreachable.contains(&it.ip())))
         })
         .await?;
     }
@@ -74,10 +70,7 @@ pub(super) async fn abort_attempts_to_unreachable_hosts() -> io::Result<bool> {
 fn list_encrypted_attempts() -> io::Result<BTreeMap<SocketPair, SocketAddr>> {
     let parse = |entry: &ConntrackEntry| {
         let is_attempt = entry.original.protocol == Some(Protocol::Tcp) && !entry.has_seen_reply;
-        let attempt = (
-            socket_pair(&entry.original)?,
-            socket_pair(&entry.reply)?.source,
-        );
+        let attempt = (socket_pair(&entry.original)?, socket_pair(&entry.reply)?.source);
         (is_attempt && entry.mark & ENCRYPTED_FLOW != 0).then_some(attempt)
     };
     let mut attempts = BTreeMap::new();
@@ -92,10 +85,8 @@ pub(super) async fn keep_if_accepting(server: SocketAddr) -> Option<SocketAddr> 
 
 async fn keep_if_unreachable(host: IpAddr) -> Option<IpAddr> {
     let error = timeout(ERROR_TIMEOUT, probe(host)).await.ok()?.err()?;
-    let is_unreachable = matches!(
-        error.kind(),
-        io::ErrorKind::HostUnreachable | io::ErrorKind::NetworkUnreachable
-    );
+    let is_unreachable =
+        matches!(error.kind(), io::ErrorKind::HostUnreachable | io::ErrorKind::NetworkUnreachable);
     is_unreachable.then_some(host)
 }
 

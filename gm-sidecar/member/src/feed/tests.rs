@@ -38,9 +38,7 @@ fn an_encrypted_flow_outlasts_the_block_of_a_former_member() {
     let ends: [End; 3] = [
         |pod, peer| pod.change(|it| it.reassigned = [peer].into()),
         |pod, _| {
-            _ = pod
-                .feed
-                .update(|it| it.feed.handle_timeout(clock::now() + FORMER_MEMBER_TIMEOUT))
+            _ = pod.feed.update(|it| it.feed.handle_timeout(clock::now() + FORMER_MEMBER_TIMEOUT))
         },
         |pod, peer| {
             pod.change(|it| {
@@ -49,10 +47,7 @@ fn an_encrypted_flow_outlasts_the_block_of_a_former_member() {
             })
         },
     ];
-    for (peer, end_block) in ends
-        .into_iter()
-        .flat_map(|it| [(PEER, it), ("fd01::1", it)])
-    {
+    for (peer, end_block) in ends.into_iter().flat_map(|it| [(PEER, it), ("fd01::1", it)]) {
         in_new_netns(move || {
             let mut pod = TestPod::start(&[peer]);
             let (old, new) = (socket(), socket());
@@ -61,10 +56,7 @@ fn an_encrypted_flow_outlasts_the_block_of_a_former_member() {
             assert_eq!([&old, &new].map(|it| pod.send(it, peer)), [Encrypted; 2]);
             end_block(&mut pod, address(peer));
             pod.flush();
-            assert_eq!(
-                [&old, &new].map(|it| pod.send(it, peer)),
-                [Encrypted, Plaintext]
-            );
+            assert_eq!([&old, &new].map(|it| pod.send(it, peer)), [Encrypted, Plaintext]);
         });
     }
 }
@@ -158,13 +150,8 @@ fn an_encrypted_flow_outlasts_its_service() {
 
 /// Opens a connection from the pod to port 53 of `to`, and returns both ends.
 fn connect(pod: &TestPod, to: &str) -> (TcpStream, TcpStream) {
-    let listener = pod
-        .far_away(|| TcpListener::bind((to, 53)))
-        .expect("a server");
-    (
-        TcpStream::connect((to, 53)).expect("connected"),
-        listener.accept().expect("accepted").0,
-    )
+    let listener = pod.far_away(|| TcpListener::bind((to, 53))).expect("a server");
+    (TcpStream::connect((to, 53)).expect("connected"), listener.accept().expect("accepted").0)
 }
 
 fn finish_resets(pod: &TestPod) {
@@ -180,10 +167,7 @@ fn expect_reset(pod: &TestPod, (client, server): &(TcpStream, TcpStream)) {
         client.take_error().expect("a socket").is_some()
     });
     server.set_nonblocking(true).expect("a socket");
-    assert_eq!(
-        server.peek(&mut [0]).map_err(|it| it.kind()),
-        Err(ErrorKind::WouldBlock)
-    );
+    assert_eq!(server.peek(&mut [0]).map_err(|it| it.kind()), Err(ErrorKind::WouldBlock));
 }
 
 #[test]
@@ -193,20 +177,9 @@ fn connections_that_the_node_translates_are_reset_when_encryption_starts() {
         let mut pod = TestPod::start(&[PEER, "10.1.0.3"]);
         pod.change(|it| it.steps = [(address(PEER), InboundOnly)].into());
         let [idle, mut busy] = [(); 2].map(|()| connect(&pod, SERVICE));
-        pod.set_service(
-            Tcp,
-            Some(SERVICE),
-            [PEER, "10.1.0.3"].map(|it| (address(it), 53).into()),
-        );
+        pod.set_service(Tcp, Some(SERVICE), [PEER, "10.1.0.3"].map(|it| (address(it), 53).into()));
         assert!(pod.feed.lock_state().elements.resets.is_empty());
-        assert_eq!(
-            pod.feed
-                .poll_new_report(&mut None)
-                .expect("a report")
-                .problems
-                .len(),
-            1
-        );
+        assert_eq!(pod.feed.poll_new_report(&mut None).expect("a report").problems.len(), 1);
 
         pod.change(|it| it.steps = [(address(PEER), InboundOptional)].into());
         busy.0.write_all(b"secret").expect("queued");
@@ -301,18 +274,11 @@ fn an_unencrypted_connection_to_an_address_that_the_feed_blocks_sends_no_more_pl
 fn roster_is_installed_only_while_a_rule_needs_it() {
     in_new_netns(|| {
         let (pod, mut plan) = (TestPod::start(&[PEER]), between_members());
-        pod.health
-            .check_readiness()
-            .expect_err("the pod is not admitted yet");
+        pod.health.check_readiness().expect_err("the pod is not admitted yet");
         let feed = pod.feed.clone();
         std::thread::spawn(|| runtime().block_on(feed.run_timers()));
-        pod.feed.handle_response(
-            GROUP,
-            Response::Admitted {
-                pod: String::new(),
-                behind: Vec::new(),
-            },
-        );
+        pod.feed
+            .handle_response(GROUP, Response::Admitted { pod: String::new(), behind: Vec::new() });
         wait_until("readiness", || pod.health.check_readiness().is_ok());
 
         pod.set_policy(&TrafficPlan::default());
@@ -347,11 +313,7 @@ fn reports_plaintext_flows_and_outsider_overflow_keeps_member_flows() {
             port: 7,
         };
         assert_eq!(
-            (
-                report.flows.len(),
-                report.flows[0].0,
-                report.seconds_since_overflow
-            ),
+            (report.flows.len(), report.flows[0].0, report.seconds_since_overflow),
             (1, flow, None)
         );
         let report = send(address("10.1.0.2"), 1..2000);

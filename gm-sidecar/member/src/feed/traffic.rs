@@ -65,8 +65,7 @@ impl Feed {
                 feed.update_report(false);
             };
             self.block(&self.take_turn().await, read).await;
-            self.wait_for_state(|state| state.traffic.has_sent_last)
-                .await;
+            self.wait_for_state(|state| state.traffic.has_sent_last).await;
         };
         if (tokio::time::timeout(LAST_COUNTS_TIMEOUT, send).await).is_err() {
             tracing::warn!("cannot send the last traffic counts to the operator");
@@ -95,11 +94,7 @@ impl State {
         if self.feed.stale_since().is_some() || self.feed.is_migrating() {
             self.traffic.last_unsettled = Some(now);
         }
-        if self
-            .traffic
-            .last_unsettled
-            .is_some_and(|it| now < it + HURRY_TIME)
-        {
+        if self.traffic.last_unsettled.is_some_and(|it| now < it + HURRY_TIME) {
             meter.hurry();
         }
         if self.traffic.is_stopping {
@@ -116,16 +111,10 @@ impl State {
         let key = |flow: &CountedFlow| (flow.direction, flow.peer, flow.protocol, flow.port);
         let flows = counters.iter().map(|counter| &counter.flow);
         let outsiders = BTreeSet::from_iter(
-            flows
-                .filter(|flow| flow.treatment == Treatment::Outsider)
-                .map(key),
+            flows.filter(|flow| flow.treatment == Treatment::Outsider).map(key),
         );
-        let (probes, others): (Vec<_>, Vec<_>) = self
-            .traffic
-            .bypass
-            .iter()
-            .cloned()
-            .partition(is_kubelet_entry);
+        let (probes, others): (Vec<_>, Vec<_>) =
+            self.traffic.bypass.iter().cloned().partition(is_kubelet_entry);
         counters.retain(|FlowCounter { flow, .. }| {
             flow.treatment != Treatment::Exception
                 || !outsiders.contains(&key(flow))
@@ -135,10 +124,7 @@ impl State {
     }
 
     fn explain(&self, running: &Running, flow: &mut CountedFlow) {
-        if matches!(
-            flow.treatment,
-            Treatment::Exception | Treatment::Unclassified
-        ) {
+        if matches!(flow.treatment, Treatment::Exception | Treatment::Unclassified) {
             flow.bypass = find_bypass(&self.traffic.bypass, flow).map(str::to_owned);
         }
         flow.pair_keys = flow.treatment == Treatment::Encrypted && running.has_pair_keys(flow);

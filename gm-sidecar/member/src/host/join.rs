@@ -31,11 +31,7 @@ pub fn parse_token(text: &str) -> Result<JoinToken, HostError> {
     serde_json::from_str(text).map_err(|error| {
         let problem = match text.trim().is_empty() {
             true => "is empty".to_owned(),
-            false => format!(
-                "is invalid at line {}, column {}",
-                error.line(),
-                error.column()
-            ),
+            false => format!("is invalid at line {}, column {}", error.line(), error.column()),
         };
         HostError::Refused(format!(
             "the join token {problem}; pass the output of `kubectl getvpn member add`"
@@ -66,9 +62,7 @@ pub async fn join(token: JoinToken, arguments: &JoinArguments) -> Result<String,
         ));
     }
     let directory = Path::new(DIRECTORY);
-    let request = JoinRequest {
-        secret: token.secret.clone(),
-    };
+    let request = JoinRequest { secret: token.secret.clone() };
     match Record::load(directory)?.map(|it| it.host) {
         Some(old) if old == token.host => {}
         Some(old) if (&old.namespace, &old.name) != (&token.host.namespace, &token.host.name) => {
@@ -94,12 +88,9 @@ pub async fn join(token: JoinToken, arguments: &JoinArguments) -> Result<String,
         ));
     }
     service::install_and_start()?;
-    let state = wait_until_ready(
-        directory,
-        &request,
-        Duration::from_secs(arguments.timeout.into()),
-    )
-    .await?;
+    let state =
+        wait_until_ready(directory, &request, Duration::from_secs(arguments.timeout.into()))
+            .await?;
     Ok(format!("Joined as `{name}`: {state}."))
 }
 
@@ -113,12 +104,7 @@ async fn check_host(token: &JoinToken) -> Result<Vec<String>, HostError> {
                 .or(it.as_sockaddr_in6().map(|it| it.ip().into()))
         });
         // An IPv4 address can have a label such as `eth0:1`.
-        let name = entry
-            .interface_name
-            .split(':')
-            .next()
-            .unwrap_or_default()
-            .to_owned();
+        let name = entry.interface_name.split(':').next().unwrap_or_default().to_owned();
         if address.is_some_and(|it| token.addresses.contains(&it)) && !detected.contains(&name) {
             detected.push(name);
         }
@@ -135,9 +121,7 @@ async fn check_host(token: &JoinToken) -> Result<Vec<String>, HostError> {
     for name in &interfaces {
         check_interface("", name).map_err(|it| refuse(&it.problem))?;
     }
-    check_interfaces(&interfaces)
-        .await
-        .map_err(|it| refuse(&it))?;
+    check_interfaces(&interfaces).await.map_err(|it| refuse(&it))?;
     for port in [IkeConfig::default().port, 4500] {
         if let Err(error) = UdpSocket::bind((Ipv4Addr::UNSPECIFIED, port))
             && describe_running_member().is_none()
@@ -158,9 +142,7 @@ fn stage(
 ) -> Result<(), HostError> {
     let write = |name, text: &str| {
         let path = directory.join(name);
-        crate::replace_file(&path, text.as_bytes())
-            .map(drop)
-            .map_err(HostError::with_path(&path))
+        crate::replace_file(&path, text.as_bytes()).map(drop).map_err(HostError::with_path(&path))
     };
     if Record::load(directory)?.is_none_or(|it| it.host != token.host) {
         remove_directory(directory)?;
@@ -176,15 +158,8 @@ fn stage(
     )?;
     write(SERVER_NAME_FILE, &token.server_name)?;
     write(TRUST_FILE, &token.ca_bundle)?;
-    let record = Record {
-        format: FORMAT,
-        host: token.host.clone(),
-        interfaces,
-    };
-    write(
-        RECORD_FILE,
-        &serde_json::to_string(&record).expect("all keys are strings"),
-    )
+    let record = Record { format: FORMAT, host: token.host.clone(), interfaces };
+    write(RECORD_FILE, &serde_json::to_string(&record).expect("all keys are strings"))
 }
 
 fn build_client(directory: &Path) -> OperatorClient {
@@ -245,17 +220,9 @@ mod tests {
 
     #[test]
     fn invalid_token_is_not_quoted() {
-        for text in [
-            "",
-            "\"hunter2\"",
-            "{\"operator\":\"hunter2\"}",
-            "{\"secret\":\"hunter2",
-        ] {
+        for text in ["", "\"hunter2\"", "{\"operator\":\"hunter2\"}", "{\"secret\":\"hunter2"] {
             let message = parse_token(text).err().expect("invalid").to_string();
-            assert!(
-                message.contains("member add") && !message.contains("hunter2"),
-                "{message}"
-            );
+            assert!(message.contains("member add") && !message.contains("hunter2"), "{message}");
         }
     }
 }

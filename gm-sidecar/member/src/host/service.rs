@@ -77,19 +77,12 @@ pub(super) fn uninstall() -> Result<(), HostError> {
 }
 
 fn systemctl(arguments: &[&str]) -> Result<(), HostError> {
-    let cause = match Command::new("systemctl")
-        .args(arguments)
-        .stdin(Stdio::null())
-        .output()
-    {
+    let cause = match Command::new("systemctl").args(arguments).stdin(Stdio::null()).output() {
         Ok(output) if output.status.success() => return Ok(()),
         Ok(output) => String::from_utf8_lossy(&output.stderr).trim().to_owned(),
         Err(error) => error.to_string(),
     };
-    Err(HostError::Service {
-        command: arguments.join(" "),
-        cause,
-    })
+    Err(HostError::Service { command: arguments.join(" "), cause })
 }
 
 #[cfg(test)]
@@ -103,14 +96,8 @@ mod tests {
         for (unit, line) in [
             (&member, "ExecStart=\"/opt/get vpn/100%%/gm-sidecar\" host"),
             (&member, "ConditionPathExists=/var/lib/getvpn-host"),
-            (
-                &member,
-                "Wants=network-pre.target gm-host-wait-online.service",
-            ),
-            (
-                &waiting,
-                "ExecStart=\"/opt/get vpn/100%%/gm-sidecar\" probe startup",
-            ),
+            (&member, "Wants=network-pre.target gm-host-wait-online.service"),
+            (&waiting, "ExecStart=\"/opt/get vpn/100%%/gm-sidecar\" probe startup"),
             (&waiting, "ConditionPathExists=/var/lib/getvpn-host"),
             (&waiting, "After=gm-host.service"),
         ] {

@@ -52,10 +52,7 @@ impl RekeyMulticastGroup {
                 None => drop(groups.insert(address, sources.into_iter().collect())),
             }
         }
-        groups
-            .into_iter()
-            .map(|(address, sources)| Self { address, sources })
-            .collect()
+        groups.into_iter().map(|(address, sources)| Self { address, sources }).collect()
     }
 }
 
@@ -67,12 +64,8 @@ impl IkeSockets {
         desired: &[RekeyMulticastGroup],
         interfaces: &[u32],
     ) {
-        let stale: Vec<RekeyMulticastGroup> = self
-            .groups
-            .keys()
-            .filter(|group| !desired.contains(group))
-            .cloned()
-            .collect();
+        let stale: Vec<RekeyMulticastGroup> =
+            self.groups.keys().filter(|group| !desired.contains(group)).cloned().collect();
         for group in stale {
             if let Some(MulticastSubscription::Shared) = self.groups.remove(&group) {
                 self.join_or_leave_on_ike_socket(&group, interfaces, leave);
@@ -114,9 +107,7 @@ impl IkeSockets {
             join(&socket, group, interface)?;
         }
         let socket = Arc::new(UdpSocket::from_std(socket.into())?);
-        Ok(MulticastSubscription::Dedicated(
-            self.spawn_reader(socket, address),
-        ))
+        Ok(MulticastSubscription::Dedicated(self.spawn_reader(socket, address)))
     }
 
     fn join_or_leave_on_ike_socket(

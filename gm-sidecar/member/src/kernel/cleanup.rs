@@ -16,10 +16,7 @@ pub async fn remove_kernel_state(
 ) -> Result<(), KernelError> {
     network::remove_stale_routing(routing).await?;
     network::remove_stale_tun_device(device).await?;
-    for table in TableId::ALL
-        .into_iter()
-        .filter(|it| *it != TableId::Connections)
-    {
+    for table in TableId::ALL.into_iter().filter(|it| *it != TableId::Connections) {
         match remove_table(&table.name(member)) {
             // A kernel without this family rejects the request, and has no such table.
             Err(FirewallError::Netlink(_)) if table.family() == TableFamily::Netdev => {}

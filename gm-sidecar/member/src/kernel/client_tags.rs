@@ -40,10 +40,8 @@ fn render() -> String {
     let (mut sets, mut rules) = (String::new(), String::new());
     for (ip, version) in [Family::V4, Family::V6].map(family_keywords) {
         let _ = writeln!(sets, "set pods_{version} {{ type {version}_addr; }}");
-        let _ = writeln!(
-            rules,
-            "tcp flags & (syn | ack) == syn {ip} daddr @pods_{version} goto tag"
-        );
+        let _ =
+            writeln!(rules, "tcp flags & (syn | ack) == syn {ip} daddr @pods_{version} goto tag");
     }
     // `skuid` matches no forwarded packet.
     format!(
@@ -103,8 +101,7 @@ mod tests {
                     .is_ok()
             };
             for (pods, passes) in [(vec![address(OWN)], false), (Vec::new(), true)] {
-                pod.far_away(|| write(&Arc::new(pods.into_iter().collect())))
-                    .expect("written");
+                pod.far_away(|| write(&Arc::new(pods.into_iter().collect()))).expect("written");
                 assert!(pod.far_away(connects), "the kubelet passes");
                 client.enter();
                 assert_eq!(connects(), passes);

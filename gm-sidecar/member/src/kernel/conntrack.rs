@@ -49,11 +49,7 @@ fn release_flows(old: Option<&Ruleset>, new: &Ruleset) -> io::Result<usize> {
     let releases_all = is_inbound_only(new) && !old.is_some_and(is_inbound_only);
     let plain_networks = |it: &Ruleset| {
         let networks = it.rules.pod.hosts.networks.iter();
-        BTreeSet::from_iter(
-            networks
-                .filter(|(_, step)| **step == InboundOnly)
-                .map(|it| *it.0),
-        )
+        BTreeSet::from_iter(networks.filter(|(_, step)| **step == InboundOnly).map(|it| *it.0))
     };
     let networks = &plain_networks(new) - &old.map(plain_networks).unwrap_or_default();
     let is_first = old.is_none();
@@ -66,10 +62,7 @@ fn release_flows(old: Option<&Ruleset>, new: &Ruleset) -> io::Result<usize> {
     let blocked = BTreeSet::from_iter(blocked.map(|(address, ..)| **address));
     if !blocked.is_empty() && !is_first {
         conntrack::clear_mark(NEW_OWNER_FLOW, |entry| {
-            entry
-                .original
-                .source
-                .is_some_and(|source| blocked.contains(&source))
+            entry.original.source.is_some_and(|source| blocked.contains(&source))
         })?;
     }
     let changes = changes.into_iter();
@@ -113,9 +106,7 @@ fn take_over_udp_flows(new: &Ruleset, services: BTreeSet<SocketAddr>) {
 /// endpoint was removed, and to TCP connection attempts that predate their Service's rule.
 /// Established TCP connections are left alone.
 fn update_translations(old: Option<&Ruleset>, new: &Ruleset) -> io::Result<usize> {
-    let old = old
-        .map(|it| it.elements.frontends.clone())
-        .unwrap_or_default();
+    let old = old.map(|it| it.elements.frontends.clone()).unwrap_or_default();
     let changes = old.diff(&new.elements.frontends).into_iter();
     let changes = changes.filter(|(_, before, after)| match (before, after) {
         (Some(before), Some(after)) if before.serving.is_empty() => !after.serving.is_empty(),
@@ -139,15 +130,8 @@ fn update_translations(old: Option<&Ruleset>, new: &Ruleset) -> io::Result<usize
             },
             port: tuple.destination_port?,
         };
-        let node_port = ServiceFrontend {
-            address: None,
-            ..target
-        };
-        let at_node = || {
-            changes
-                .get(&node_port)
-                .filter(|_| new.elements.nodes.contains(&address))
-        };
+        let node_port = ServiceFrontend { address: None, ..target };
+        let at_node = || changes.get(&node_port).filter(|_| new.elements.nodes.contains(&address));
         changes.get(&target).or_else(at_node).copied()
     };
     // An encrypted flow keeps its endpoint until there is another. Without its entry, it would go to
@@ -169,19 +153,13 @@ fn update_translations(old: Option<&Ruleset>, new: &Ruleset) -> io::Result<usize
         Some(match find_change(original) {
             Some(None) => false,
             Some(Some(it)) if it.serving.is_empty() => is_plaintext(entry),
-            Some(Some(it)) => !it
-                .serving
-                .contains(&(reply.source?, reply.source_port?).into()),
+            Some(Some(it)) => !it.serving.contains(&(reply.source?, reply.source_port?).into()),
             // If a response created the entry, the requests count as its replies.
             None => find_change(reply)?.is_some() && is_plaintext(entry),
         })
     };
 
-    let udp = || {
-        changes
-            .iter()
-            .filter(|(it, _)| it.protocol == ServiceProtocol::Udp)
-    };
+    let udp = || changes.iter().filter(|(it, _)| it.protocol == ServiceProtocol::Udp);
     let added = udp().filter(|(it, _)| old.get(it).is_none());
     let added = added.filter_map(|(it, _)| Some(SocketAddr::new(it.address?, it.port)));
     take_over_udp_flows(new, added.collect());

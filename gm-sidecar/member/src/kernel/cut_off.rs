@@ -71,10 +71,9 @@ impl Stage {
         let device = &firewall.device;
         let inbound = [Hook::FIRST_IN, Hook::LAST_IN];
         match self {
-            Self::EspOut => (
-                format!("{} udp dport 4500", firewall.mark),
-                [Hook::FIRST_OUT, Hook::LAST_OUT],
-            ),
+            Self::EspOut => {
+                (format!("{} udp dport 4500", firewall.mark), [Hook::FIRST_OUT, Hook::LAST_OUT])
+            }
             Self::EspIn => (format!("iifname != \"{device}\" udp dport 4500"), inbound),
             Self::DecryptedIn => (format!("iifname \"{device}\""), inbound),
         }
@@ -97,11 +96,7 @@ impl StageHistory {
     fn record(&mut self, counts: [u64; 2]) {
         let [entered, passed] = std::mem::replace(&mut self.counts, counts);
         let has_packets = counts[0] != entered;
-        self.quiet_checks = if has_packets {
-            0
-        } else {
-            self.quiet_checks.saturating_add(1)
-        };
+        self.quiet_checks = if has_packets { 0 } else { self.quiet_checks.saturating_add(1) };
         if counts[1] != passed || self.quiet_checks > MAX_QUIET_CHECKS {
             self.failed_checks = 0;
         } else if has_packets {
@@ -183,13 +178,9 @@ fn list_foreign_rules(socket: &Socket) -> Result<String, FirewallError> {
     for table in list_tables(socket).map_err(FirewallError::Netlink)? {
         // Another program has chosen the name, which must not become a command.
         let is_word = |name: &&str| {
-            name.chars()
-                .all(|letter| letter.is_ascii_alphanumeric() || "_-./".contains(letter))
+            name.chars().all(|letter| letter.is_ascii_alphanumeric() || "_-./".contains(letter))
         };
-        let name = table
-            .table()
-            .filter(|name| is_foreign(name))
-            .filter(is_word);
+        let name = table.table().filter(|name| is_foreign(name)).filter(is_word);
         let (Some(family), Some(name)) = (table.family(), name) else {
             continue;
         };

@@ -51,12 +51,8 @@ impl RulesetWatcher {
     pub(super) fn subscribe(member: &str) -> io::Result<Self> {
         let socket = netlink::subscribe(NETLINK_NETFILTER, &[NFNLGRP_NFTABLES])?;
         // A user namespace cannot exceed `rmem_max`.
-        setsockopt(
-            socket.socket_ref(),
-            sockopt::RcvBufForce,
-            &RECEIVE_BUFFER_BYTES,
-        )
-        .or_else(|_| setsockopt(socket.socket_ref(), sockopt::RcvBuf, &RECEIVE_BUFFER_BYTES))?;
+        setsockopt(socket.socket_ref(), sockopt::RcvBufForce, &RECEIVE_BUFFER_BYTES)
+            .or_else(|_| setsockopt(socket.socket_ref(), sockopt::RcvBuf, &RECEIVE_BUFFER_BYTES))?;
         Ok(Self {
             socket,
             tables: TableId::ALL.map(|it| (it, it.name(member).name)),
@@ -93,10 +89,7 @@ impl RulesetWatcher {
     }
 
     fn record(&mut self, events: Events, own_port: Option<u32>) {
-        let foreign = events
-            .writes
-            .iter()
-            .filter(|(port, _)| Some(*port) != own_port);
+        let foreign = events.writes.iter().filter(|(port, _)| Some(*port) != own_port);
         self.changes.tables.extend(foreign.map(|(_, table)| table));
         self.changes.lost_events |= events.is_incomplete;
     }
@@ -105,19 +98,17 @@ impl RulesetWatcher {
     fn read(&mut self, mut first: Option<io::Result<(Vec<u8>, SocketAddr)>>) -> Events {
         let mut events = Events::default();
         loop {
-            let bytes = match first
-                .take()
-                .unwrap_or_else(|| self.socket.socket_ref().recv_from_full())
-            {
-                Ok((bytes, _)) => bytes,
-                Err(error) => {
-                    events.is_incomplete |= error.kind() != io::ErrorKind::WouldBlock;
-                    match error.raw_os_error() {
-                        Some(libc::ENOBUFS) => continue,
-                        _ => return events,
+            let bytes =
+                match first.take().unwrap_or_else(|| self.socket.socket_ref().recv_from_full()) {
+                    Ok((bytes, _)) => bytes,
+                    Err(error) => {
+                        events.is_incomplete |= error.kind() != io::ErrorKind::WouldBlock;
+                        match error.raw_os_error() {
+                            Some(libc::ENOBUFS) => continue,
+                            _ => return events,
+                        }
                     }
-                }
-            };
+                };
             for payload in netlink::decode::<Message>(&bytes) {
                 let Ok(NetlinkPayload::InnerMessage(event)) = payload else {
                     events.is_incomplete = true;
@@ -161,10 +152,7 @@ mod tests {
                 changes_after("flush chain inet getvpn_m-1 c"),
                 (vec![TableId::Firewall], false)
             );
-            assert_eq!(
-                changes_after("flush ruleset"),
-                (vec![TableId::Firewall], true)
-            );
+            assert_eq!(changes_after("flush ruleset"), (vec![TableId::Firewall], true));
         });
     }
 }

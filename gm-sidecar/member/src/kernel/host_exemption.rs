@@ -50,11 +50,8 @@ impl HostExemption {
     fn write(&mut self, state: &FeedState) -> io::Result<()> {
         let linked = state.links.values().flat_map(|link| &link.scope.remote);
         let hosts = Vec::from_iter(state.hosts.keys().chain(linked).copied());
-        let members = if hosts.is_empty() {
-            Arc::default()
-        } else {
-            Arc::new(state.members.clone())
-        };
+        let members =
+            if hosts.is_empty() { Arc::default() } else { Arc::new(state.members.clone()) };
         match self.installed.take().filter(|(old, _)| *old == hosts) {
             Some(_) if hosts.is_empty() => {}
             None if hosts.is_empty() => remove_table(&self.table).map_err(io::Error::other)?,
@@ -84,21 +81,13 @@ impl HostExemption {
             let (ip, version) = family_keywords(family);
             let matches = |address| Family::from_address(address) == family;
             let hosts = Vec::from_iter(
-                hosts
-                    .iter()
-                    .filter(|it| matches(it.addr()))
-                    .map(ToString::to_string),
+                hosts.iter().filter(|it| matches(it.addr())).map(ToString::to_string),
             );
-            let members = Vec::from_iter(
-                members
-                    .iter()
-                    .filter(|it| matches(**it))
-                    .map(ToString::to_string),
-            );
-            for (name, flags, elements) in [
-                ("hosts", "flags interval; auto-merge;", hosts),
-                ("members", "", members),
-            ] {
+            let members =
+                Vec::from_iter(members.iter().filter(|it| matches(**it)).map(ToString::to_string));
+            for (name, flags, elements) in
+                [("hosts", "flags interval; auto-merge;", hosts), ("members", "", members)]
+            {
                 let _ = write!(sets, "set {name}_{version} {{ type {version}_addr; {flags}");
                 if !elements.is_empty() {
                     let _ = write!(sets, " elements = {{ {} }}", elements.join(", "));
@@ -106,21 +95,12 @@ impl HostExemption {
                 sets.push_str("\n}\n");
             }
             // A terminating pod still sends ESP after it has left the roster.
-            for source in [
-                format!("{ip} saddr @members_{version}"),
-                "udp dport 4500".to_owned(),
-            ] {
-                let _ = writeln!(
-                    rules,
-                    "{ip} daddr @hosts_{version} {source} snat {ip} to {ip} saddr"
-                );
+            for source in [format!("{ip} saddr @members_{version}"), "udp dport 4500".to_owned()] {
+                let _ =
+                    writeln!(rules, "{ip} daddr @hosts_{version} {source} snat {ip} to {ip} saddr");
             }
         }
-        format!(
-            "{sets}chain {} {{ {}\n{rules}}}\n",
-            self.chain,
-            Hook::SNAT_EXEMPTION_ON_NODE
-        )
+        format!("{sets}chain {} {{ {}\n{rules}}}\n", self.chain, Hook::SNAT_EXEMPTION_ON_NODE)
     }
 }
 

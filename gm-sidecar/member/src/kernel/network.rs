@@ -71,9 +71,7 @@ struct RoutingInputs {
 /// Removes the routing rules and routes that an earlier process of this member left behind. Needs a
 /// tokio runtime.
 pub async fn remove_stale_routing(config: &NetworkConfig) -> Result<(), NetworkError> {
-    RtnetlinkClient::open()?
-        .remove_member_routing(config.routing_table)
-        .await
+    RtnetlinkClient::open()?.remove_member_routing(config.routing_table).await
 }
 
 /// Removes the TUN device left by a dead process. Does nothing if the device is missing or is not a
@@ -207,14 +205,10 @@ impl RoutingManager {
         if is_between_members {
             let previous = self.applied_inputs.as_ref();
             if previous.is_none_or(|it| it.host.main_routes.is_empty()) {
-                self.set_gso_max_size(tun_index, MEMBER_TO_MEMBER_GSO_MAX_SIZE)
-                    .await;
+                self.set_gso_max_size(tun_index, MEMBER_TO_MEMBER_GSO_MAX_SIZE).await;
             }
         }
-        if self
-            .installed_count
-            .is_some_and(|known| known != installed_count)
-        {
+        if self.installed_count.is_some_and(|known| known != installed_count) {
             // Reinstall the rules and routes, because another process removed some. For example,
             // systemd-networkd removes third-party rules at startup.
             tracing::warn!("this member's routing rules or routes were removed; restoring them");
@@ -245,11 +239,7 @@ impl RoutingManager {
     /// firewall cannot be installed. Needs no TUN device.
     pub async fn block_with_routes(&mut self, plan: &TrafficPlan) -> Result<(), NetworkError> {
         let (host, _) = self.read_host_network(NO_DEVICE_INDEX).await?;
-        let inputs = RoutingInputs {
-            plan: plan.clone(),
-            host,
-            ipv6_disabled: false,
-        };
+        let inputs = RoutingInputs { plan: plan.clone(), host, ipv6_disabled: false };
         self.reconcile(&inputs, NO_DEVICE_INDEX).await
     }
 
@@ -260,11 +250,8 @@ impl RoutingManager {
         tun_index: u32,
     ) -> Result<(), NetworkError> {
         let plan = RoutingPlan::build(&inputs.plan, &self.params, &inputs.host);
-        let parity = if plan == self.plan {
-            self.table_parity
-        } else {
-            self.table_parity.opposite()
-        };
+        let parity =
+            if plan == self.plan { self.table_parity } else { self.table_parity.opposite() };
         let compact = |plan: RoutingPlan| {
             let mut plan = plan.merge_rules_into_tables(
                 self.params.table,
@@ -283,15 +270,10 @@ impl RoutingManager {
             // The plan needs too many `ip rule` entries. Omit the entries that match on the source
             // address. As a result, the member drops packets whose source is outside the policy.
             // This is better than installing no routes at all.
-            desired = compact(RoutingPlan {
-                by_source: Vec::new(),
-                ..plan.clone()
-            });
+            desired = compact(RoutingPlan { by_source: Vec::new(), ..plan.clone() });
         }
         if inputs.ipv6_disabled {
-            desired
-                .routes
-                .retain(|route| route.destination.addr().is_ipv4());
+            desired.routes.retain(|route| route.destination.addr().is_ipv4());
         }
         if tun_index == NO_DEVICE_INDEX {
             let needs_device =
@@ -335,17 +317,11 @@ impl RoutingManager {
         // Delete the old rules from last to first, because the kernel may evaluate them before the
         // new rules. Once a rule is deleted, its packets must fall through to the new rules. In any
         // other order, those packets could match a later old rule instead.
-        for index in known_sources::order_rules_for_installation(&old_rules)
-            .into_iter()
-            .rev()
-        {
+        for index in known_sources::order_rules_for_installation(&old_rules).into_iter().rev() {
             if let (Some(rule), Ok(offset)) = (old_rules.get(index), u32::try_from(index)) {
                 let preference = old_first.saturating_add(offset);
                 self.kernel
-                    .delete_rule(
-                        &self.replace_main_lookup_with_goto(rule, preference),
-                        preference,
-                    )
+                    .delete_rule(&self.replace_main_lookup_with_goto(rule, preference), preference)
                     .await?;
             }
         }
@@ -362,9 +338,7 @@ impl RoutingManager {
         self.update_incomplete = false;
         if self.installed_count.is_none() {
             let installed_count = self.read_host_network(tun_index).await?.1;
-            let complete = self
-                .expected_rule_and_route_counts()
-                .contains(&installed_count);
+            let complete = self.expected_rule_and_route_counts().contains(&installed_count);
             self.count_verified |= complete;
             // If rules or routes are already missing, another process has just removed them. The
             // removal causes a netlink event, which triggers another update. Make that update
@@ -381,8 +355,7 @@ impl RoutingManager {
     /// A larger packet would need a second send, which costs as much as the first. A failure to set
     /// the limit only reduces throughput.
     pub async fn limit_gso_size(&self, tun_index: u32, uplink: GsoLimit) {
-        self.set_gso_max_size(tun_index, uplink.max_plaintext_len())
-            .await;
+        self.set_gso_max_size(tun_index, uplink.max_plaintext_len()).await;
     }
 
     async fn set_gso_max_size(&self, tun_index: u32, bytes: u32) {
@@ -408,14 +381,11 @@ impl RoutingManager {
         tun_index: u32,
     ) -> Result<(HostNetwork, usize), NetworkError> {
         let preferences = self.preference..self.last_rule_preference();
-        let (mut host, count) = self
-            .kernel
-            .read_host_network(&self.params.interfaces, preferences, tun_index)
-            .await?;
+        let (mut host, count) =
+            self.kernel.read_host_network(&self.params.interfaces, preferences, tun_index).await?;
         if self.kernel.is_multihomed(&self.params.tun).await? {
             host.forwarding_families = vec![Family::V4, Family::V6];
-            host.forwarding_families
-                .retain(|family| sysctl::is_forwarding_enabled(*family));
+            host.forwarding_families.retain(|family| sysctl::is_forwarding_enabled(*family));
         }
         Ok((host, count))
     }
@@ -427,10 +397,7 @@ impl RoutingManager {
         let routes = self.routes.iter();
         let routes = routes.filter(|route| route.destination.addr().is_ipv4());
         // Add one rule per IP version for the final `nop` rule, which `goto` rules jump to.
-        [
-            self.rules.len() + self.routes.len() + 2,
-            rules.count() + routes.count() + 1,
-        ]
+        [self.rules.len() + self.routes.len() + 2, rules.count() + routes.count() + 1]
     }
 
     /// Removes our obsolete rules and routes, such as those left by a failed update.
@@ -439,10 +406,7 @@ impl RoutingManager {
         let preferences = self.first_preference..self.first_preference.saturating_add(count);
         self.kernel
             .remove_member_routing_except(
-                &[
-                    preferences,
-                    self.last_rule_preference()..self.last_rule_preference() + 1,
-                ],
+                &[preferences, self.last_rule_preference()..self.last_rule_preference() + 1],
                 &self.routes,
             )
             .await
@@ -465,22 +429,15 @@ impl RoutingManager {
             self.preference
         };
         for family in [Family::V4, Family::V6] {
-            let end = RoutingRule {
-                goto_offset: Some(0),
-                ..RoutingRule::new(family, MAIN_TABLE_ID)
-            };
-            self.kernel
-                .add_rule(&end, self.last_rule_preference())
-                .await?;
+            let end =
+                RoutingRule { goto_offset: Some(0), ..RoutingRule::new(family, MAIN_TABLE_ID) };
+            self.kernel.add_rule(&end, self.last_rule_preference()).await?;
         }
         for index in known_sources::order_rules_for_installation(&desired) {
             if let (Some(rule), Ok(offset)) = (desired.get(index), u32::try_from(index)) {
                 let preference = first.saturating_add(offset);
                 self.kernel
-                    .add_rule(
-                        &self.replace_main_lookup_with_goto(rule, preference),
-                        preference,
-                    )
+                    .add_rule(&self.replace_main_lookup_with_goto(rule, preference), preference)
                     .await?;
             }
         }
@@ -501,10 +458,7 @@ impl RoutingManager {
     fn replace_main_lookup_with_goto(&self, rule: &RoutingRule, preference: u32) -> RoutingRule {
         let to_end = (rule.table == MAIN_TABLE_ID)
             .then(|| self.last_rule_preference().saturating_sub(preference));
-        RoutingRule {
-            goto_offset: rule.goto_offset.or(to_end),
-            ..rule.clone()
-        }
+        RoutingRule { goto_offset: rule.goto_offset.or(to_end), ..rule.clone() }
     }
 
     /// Changes `rp_filter` from strict to loose on the protected interfaces and the TUN device.
@@ -515,9 +469,7 @@ impl RoutingManager {
         for device in self.params.interfaces.iter().chain([&self.params.tun]) {
             if let Some((previous, sysctl::RP_FILTER_STRICT)) = sysctl::rp_filter(device) {
                 let index = self.kernel.interface_index(device).await?;
-                self.kernel
-                    .set_rp_filter(index, sysctl::RP_FILTER_LOOSE)
-                    .await?;
+                self.kernel.set_rp_filter(index, sysctl::RP_FILTER_LOOSE).await?;
                 self.saved_rp_filters.retain(|(known, _)| *known != index);
                 self.saved_rp_filters.push((index, previous));
             }

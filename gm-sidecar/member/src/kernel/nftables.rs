@@ -93,10 +93,7 @@ pub(crate) struct Elements {
 
 impl From<Rules> for Ruleset {
     fn from(rules: Rules) -> Self {
-        Self {
-            rules: Arc::new(rules),
-            elements: Elements::default(),
-        }
+        Self { rules: Arc::new(rules), elements: Elements::default() }
     }
 }
 
@@ -177,9 +174,7 @@ impl Rules {
         drops::add_chains(&match table {
             TableId::Firewall => firewall::render(self),
             TableId::Connections => {
-                let chained = self
-                    .has_dnat
-                    .then(|| chained_dnat::render_translation(self));
+                let chained = self.has_dnat.then(|| chained_dnat::render_translation(self));
                 format!(
                     "{}chain keep {{ {} ct state new accept; }}\n",
                     chained.unwrap_or_default(),
@@ -225,9 +220,7 @@ impl Rules {
     /// Returns `None` unless this is a pod, or a host with a feed, that forwards packets.
     fn only_from_inside(&self) -> Option<String> {
         let firewall = &self.firewall;
-        let outside = firewall
-            .protected_interfaces()
-            .chain(["lo", &firewall.device]);
+        let outside = firewall.protected_interfaces().chain(["lo", &firewall.device]);
         let outside = match_expressions::format_interface_set(outside);
         (self.is_forwarding && (firewall.is_pod || firewall.operator.is_some()))
             .then(|| format!("iifname {outside} accept"))

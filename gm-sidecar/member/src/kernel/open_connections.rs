@@ -52,16 +52,9 @@ pub(crate) fn start_connection_tracking<T>(enable: impl FnOnce() -> T) -> T {
 fn track_open_connections(added: &mut BTreeSet<SocketPair>) -> io::Result<()> {
     let (conntrack, sockets) = (ConntrackTable::tcp()?, TcpSockets::list()?);
     for outgoing in sockets.open {
-        if conntrack
-            .get(outgoing)?
-            .is_none_or(|it| !it.has_seen_reply())
-        {
+        if conntrack.get(outgoing)?.is_none_or(|it| !it.has_seen_reply()) {
             let is_server = sockets.listening.contains(&outgoing.source.port());
-            let original = if is_server {
-                outgoing.reversed()
-            } else {
-                outgoing
-            };
+            let original = if is_server { outgoing.reversed() } else { outgoing };
             conntrack.insert(original, original)?;
             added.insert(outgoing);
         }
@@ -83,12 +76,7 @@ pub(crate) fn list_on_wire() -> io::Result<BTreeMap<SocketPair, u32>> {
         let entry = conntrack.get(socket)?;
         Ok(entry.map_or((socket, 0), |it| (it.on_wire(socket), it.mark)))
     };
-    sockets
-        .open
-        .into_iter()
-        .chain(sockets.closing)
-        .map(describe)
-        .collect()
+    sockets.open.into_iter().chain(sockets.closing).map(describe).collect()
 }
 
 /// Undoes [`start_connection_tracking`] when the pod leaves its groups.
@@ -142,10 +130,8 @@ pub fn take_over_node_nat(
     let (mut movable, mut unknown) = (Vec::new(), Vec::new());
     // Skip sockets that are not bound to one of the pod's addresses. A privileged pod can bind to
     // another host's address.
-    for outgoing in TcpSockets::list()?
-        .open
-        .into_iter()
-        .filter(|it| addresses.contains(&it.source.ip()))
+    for outgoing in
+        TcpSockets::list()?.open.into_iter().filter(|it| addresses.contains(&it.source.ip()))
     {
         let in_pod = pod.get(outgoing)?.filter(|it| it.original == outgoing);
         let after_pod_nat = in_pod.map_or(outgoing, |it| it.translated);
@@ -253,17 +239,13 @@ fn move_nat_entry(
         return Ok(false);
     }
     // The entry of a closed connection would change this one's source port.
-    if node
-        .get(translated)?
-        .is_some_and(|stale| stale.original != after_pod_nat)
-    {
+    if node.get(translated)?.is_some_and(|stale| stale.original != after_pod_nat) {
         node.remove(translated)?;
     }
     node.remove(after_pod_nat)?;
     // Recreate the node's conntrack entry without NAT. The insert fails if an incoming packet
     // already recreated the entry. In that case, keep that entry and disable its TCP window checks.
-    node.insert(translated, translated)
-        .or_else(|_| node.disable_window_check(translated))?;
+    node.insert(translated, translated).or_else(|_| node.disable_window_check(translated))?;
     Ok(true)
 }
 
@@ -273,11 +255,8 @@ fn move_nat_entry(
 /// because the node has already applied NAT. Each pause has a timeout, so connections resume even
 /// if the node agent dies.
 pub(crate) fn render_connection_pause_rules() -> String {
-    let (mut text, output, input) = (
-        String::new(),
-        Hook::BEFORE_CONNTRACK_OUT,
-        Hook::BEFORE_CONNTRACK_IN,
-    );
+    let (mut text, output, input) =
+        (String::new(), Hook::BEFORE_CONNTRACK_OUT, Hook::BEFORE_CONNTRACK_IN);
     let paused = Reason::ConnectionPaused.drop();
     for (ip, version) in [Family::V4, Family::V6].map(family_keywords) {
         let _ = writeln!(

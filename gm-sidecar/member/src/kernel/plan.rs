@@ -110,18 +110,13 @@ pub(super) fn plan(installed: &Installed, desired: &Rules) -> Vec<Step> {
     if !old.is_some_and(has_same_routes) {
         let firewall_first = desired.plan.closed
             || old.is_some_and(|it| it.plan.may_downgrade_to_plaintext(&desired.plan))
-            || matches!(
-                installed.tables.get(&Firewall),
-                None | Some(TableState::Damaged)
-            );
+            || matches!(installed.tables.get(&Firewall), None | Some(TableState::Damaged));
         let is_early = |table: &TableId| match table {
             Firewall => firewall_first,
             Roster | Redirect => desired.has(*table),
             _ => true,
         };
-        steps.push(Step::Tables(
-            inet.iter().copied().filter(is_early).collect(),
-        ));
+        steps.push(Step::Tables(inet.iter().copied().filter(is_early).collect()));
         steps.push(Step::Routes);
     }
     steps.push(Step::Tables(inet));
@@ -177,9 +172,7 @@ impl Installed {
         recreate: bool,
         backend: &mut impl Backend,
     ) -> Result<(), String> {
-        let changes = tables
-            .iter()
-            .filter_map(|it| self.change(*it, desired, recreate));
+        let changes = tables.iter().filter_map(|it| self.change(*it, desired, recreate));
         let changes: Vec<Change> = changes.collect();
         if !changes.is_empty() {
             backend.write_tables(&changes, desired)?;
@@ -187,9 +180,9 @@ impl Installed {
         for &table in tables {
             match self.tables.get(&table) {
                 Some(TableState::Unsupported) => None,
-                _ if self.needs(table, desired) => self
-                    .tables
-                    .insert(table, TableState::Current(desired.clone())),
+                _ if self.needs(table, desired) => {
+                    self.tables.insert(table, TableState::Current(desired.clone()))
+                }
                 _ => self.tables.remove(&table),
             };
         }
@@ -219,40 +212,21 @@ impl Installed {
                 match keeps_rules {
                     true if elements.is_empty() => return None,
                     true if !recreate => (Action::Keep, elements),
-                    _ if in_place().is_some() => (
-                        Action::Rewrite {
-                            body: body(),
-                            flush: Vec::new(),
-                        },
-                        elements,
-                    ),
-                    _ if table == Firewall && !recreate => (
-                        Action::Rebuild {
-                            old_body: old.rules.render(table),
-                            body: body(),
-                        },
-                        all(),
-                    ),
+                    _ if in_place().is_some() => {
+                        (Action::Rewrite { body: body(), flush: Vec::new() }, elements)
+                    }
+                    _ if table == Firewall && !recreate => {
+                        (Action::Rebuild { old_body: old.rules.render(table), body: body() }, all())
+                    }
                     _ => recreated(),
                 }
             }
             Some(TableState::Unknown) => match in_place() {
-                Some(flush) => (
-                    Action::Rewrite {
-                        body: body(),
-                        flush,
-                    },
-                    all(),
-                ),
+                Some(flush) => (Action::Rewrite { body: body(), flush }, all()),
                 None => recreated(),
             },
             Some(TableState::Damaged) | None => recreated(),
         };
-        Some(Change {
-            table,
-            action,
-            elements,
-            is_new: old.is_none(),
-        })
+        Some(Change { table, action, elements, is_new: old.is_none() })
     }
 }

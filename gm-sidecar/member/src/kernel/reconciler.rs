@@ -65,11 +65,7 @@ pub(super) async fn run(
         let may_repair = repairs < MAX_REPAIRS_PER_TICK;
         let fight = "cannot verify the firewall rules: another program keeps changing them";
         this.report("guard verification", (!may_repair).then_some(fight));
-        let roster = this
-            .installed
-            .tables
-            .get(&TableId::Roster)
-            .and_then(TableState::current);
+        let roster = this.installed.tables.get(&TableId::Roster).and_then(TableState::current);
         let may_pause = roster.is_some_and(|it| masqueraded_connections::is_needed(&it.rules));
         let is_migrating = kernel.desired_rules().pod.step < Bidirectional;
         tokio::select! {
@@ -132,17 +128,13 @@ impl Reconciler {
         if options.redirect != Redirect::Off
             && let Some(interface) = network.only_ethernet_interface().await
         {
-            match check_nft_script(&redirect::render_feature_check(
-                &interface,
-                &firewall.device,
-            )) {
+            match check_nft_script(&redirect::render_feature_check(&interface, &firewall.device)) {
                 Ok(()) => _ = kernel.update_rules(|it| it.firewall.redirect = Some(interface)),
                 Err(error) => log_event!(&messages::TUN_DEVICE_VISIBLE, %error),
             }
         }
-        let existing = TableId::ALL
-            .into_iter()
-            .filter(|it| netfilter::has_table(&it.name(&firewall.member)));
+        let existing =
+            TableId::ALL.into_iter().filter(|it| netfilter::has_table(&it.name(&firewall.member)));
         let mut this = Self {
             kernel: kernel.clone(),
             health: options.health,
@@ -178,15 +170,12 @@ impl Reconciler {
         if checks_network {
             let start = thread_cpu_time();
             self.check_network().await;
-            self.network_events
-                .record_cpu_time(thread_cpu_time().saturating_sub(start));
+            self.network_events.record_cpu_time(thread_cpu_time().saturating_sub(start));
         }
         let (generation, applied) = self.apply().await;
         self.update_inbound_redirect().await;
-        if let Some(gone) = self
-            .writer
-            .routing_error
-            .take_if(|it| matches!(it, NetworkError::DeviceGone(_)))
+        if let Some(gone) =
+            self.writer.routing_error.take_if(|it| matches!(it, NetworkError::DeviceGone(_)))
         {
             return Err(gone.into());
         }
@@ -216,9 +205,7 @@ impl Reconciler {
             let _ = network.redirect_inbound(tun, None).await;
         }
         let is_active = network.redirects_inbound();
-        self.kernel
-            .status
-            .send_modify(|it| it.redirects_inbound = is_active);
+        self.kernel.status.send_modify(|it| it.redirects_inbound = is_active);
     }
 
     /// Runs one plan. Returns the generation that it was for, and the tables if it succeeded.
@@ -251,9 +238,7 @@ impl Reconciler {
     async fn check_network(&mut self) {
         let stacked = self.writer.network.protect_stacked_interfaces().await;
         if let Ok(stacked) = &stacked
-            && self
-                .kernel
-                .update_rules(|it| it.firewall.stacked_interfaces = stacked.names())
+            && self.kernel.update_rules(|it| it.firewall.stacked_interfaces = stacked.names())
         {
             tracing::info!(devices = ?stacked.names(), "the firewall also covers devices above the protected interfaces");
             if let Err(error) = stacked.check() {
@@ -267,19 +252,13 @@ impl Reconciler {
         }
         let network = &self.writer.network;
         if let Some(uplinks) = network.uplinks() {
-            self.kernel
-                .update_rules(|it| (it.firewall.uplinks, it.is_forwarding) = uplinks);
+            self.kernel.update_rules(|it| (it.firewall.uplinks, it.is_forwarding) = uplinks);
         }
         let checked = stacked.and_then(|it| it.check());
-        self.report(
-            "interfaces",
-            checked.and_then(|()| network.check_host_routing()).err(),
-        );
+        self.report("interfaces", checked.and_then(|()| network.check_host_routing()).err());
         // Ignore errors here, because the routing update already reports a missing interface.
         if let Ok(without) = network.interfaces_without_multicast().await {
-            self.kernel
-                .status
-                .send_modify(|it| it.without_multicast = without);
+            self.kernel.status.send_modify(|it| it.without_multicast = without);
         }
     }
 
@@ -301,10 +280,7 @@ impl Reconciler {
             .or_else(|| self.firewall_cut_off.clone());
         // At `InboundOnly`, the pod's traffic is still plaintext and passes.
         let cause = found.as_ref().map(|it| &it.cause);
-        self.report(
-            "cut off",
-            cause.filter(|_| desired.rules.pod.step > InboundOnly),
-        );
+        self.report("cut off", cause.filter(|_| desired.rules.pod.step > InboundOnly));
         if self.kernel.status().cut_off != found {
             if let Some(cause) = cause {
                 log_event!(&messages::POD_CUT_OFF, cause);
@@ -331,9 +307,8 @@ impl Reconciler {
     /// Looks for NAT rules of other programs. Returns whether the result is new.
     fn observe_nat(&self) -> Result<bool, FirewallError> {
         let chains = list_chains(&self.writer.socket).map_err(FirewallError::Netlink)?;
-        let foreign = chains
-            .iter()
-            .filter(|it| it.table().is_some_and(|it| !it.starts_with(TABLE_PREFIX)));
+        let foreign =
+            chains.iter().filter(|it| it.table().is_some_and(|it| !it.starts_with(TABLE_PREFIX)));
         let hooks: Vec<_> = foreign.filter_map(|it| it.hook("nat")).collect();
         let has_snat = hooks.contains(&libc::NF_INET_POST_ROUTING) || has_legacy_table("nat");
         let has_nat = has_snat || hooks.contains(&libc::NF_INET_PRE_ROUTING);

@@ -28,12 +28,7 @@ fn start_with_service() -> TestPod {
 /// Lists a table without its counter values. The words are sorted, because sets have no order.
 fn list(table: TableId) -> Vec<String> {
     let listing = nft_list("--stateless", &format!("table {}", table.name("pod")));
-    let mut words = Vec::from_iter(
-        listing
-            .replace(',', " ")
-            .split_whitespace()
-            .map(str::to_owned),
-    );
+    let mut words = Vec::from_iter(listing.replace(',', " ").split_whitespace().map(str::to_owned));
     words.sort_unstable();
     words
 }
@@ -52,27 +47,15 @@ fn restores_every_table_after_it_is_deleted_flushed_or_edited() {
         });
         let (source, destination) = ([10, 1, 0, 2].into(), [10, 1, 0, 9].into());
         pod.kernel.update_elements(|it| {
-            it.esp_flows = Arc::new(
-                [EspFlow {
-                    source,
-                    destination,
-                    spi: 300,
-                }]
-                .into(),
-            )
+            it.esp_flows = Arc::new([EspFlow { source, destination, spi: 300 }].into())
         });
-        wait_until("the NAT chain to be seen", || {
-            pod.kernel.desired_rules().host_has_snat
-        });
+        wait_until("the NAT chain to be seen", || pod.kernel.desired_rules().host_has_snat);
         pod.flush();
         let intact = TableId::ALL.map(list);
         for (table, intact) in TableId::ALL.iter().zip(&intact) {
             let (name, body) = (table.name("pod"), pod.kernel.desired_rules().render(*table));
-            let chain = body
-                .rsplit("chain ")
-                .next()
-                .and_then(|it| it.split(' ').next())
-                .expect("a chain");
+            let chain =
+                body.rsplit("chain ").next().and_then(|it| it.split(' ').next()).expect("a chain");
             let mut commands = vec![
                 format!("delete table {name}"),
                 format!("flush table {name}"),
@@ -81,9 +64,9 @@ fn restores_every_table_after_it_is_deleted_flushed_or_edited() {
                 format!("add table {name} {{ flags dormant; }}"),
             ];
             commands.extend(match table {
-                TableId::Firewall => Some(format!(
-                    "add element {name} sends_plain_ipv4 {{ {MEMBER} }}"
-                )),
+                TableId::Firewall => {
+                    Some(format!("add element {name} sends_plain_ipv4 {{ {MEMBER} }}"))
+                }
                 TableId::Roster => {
                     Some(format!("delete element {name} members_ipv4 {{ {MEMBER} }}"))
                 }
@@ -93,15 +76,11 @@ fn restores_every_table_after_it_is_deleted_flushed_or_edited() {
             });
             for command in commands {
                 nft(&command);
-                wait_until(&format!("the repair of `{command}`"), || {
-                    list(*table) == *intact
-                });
+                wait_until(&format!("the repair of `{command}`"), || list(*table) == *intact);
             }
         }
         nft(&format!("flush ruleset; {other}"));
-        wait_until("the repair of all tables", || {
-            TableId::ALL.map(list) == intact
-        });
+        wait_until("the repair of all tables", || TableId::ALL.map(list) == intact);
 
         pod.stop();
         runtime()
@@ -119,25 +98,12 @@ fn is_not_ready_while_another_program_owns_a_table() {
 
     in_new_netns(|| {
         let pod = start_with_service();
-        let mut owner = Command::new("nft")
-            .arg("-i")
-            .stdin(Stdio::piped())
-            .spawn()
-            .expect("nft");
-        let (mut input, name) = (
-            owner.stdin.take().expect("a pipe"),
-            TableId::Roster.name("pod"),
-        );
-        writeln!(
-            input,
-            "delete table {name}; add table {name} {{ flags owner; }}"
-        )
-        .expect("written");
-        let has_failed = || {
-            pod.health
-                .check_readiness()
-                .is_err_and(|it| it.contains("firewall rules"))
-        };
+        let mut owner = Command::new("nft").arg("-i").stdin(Stdio::piped()).spawn().expect("nft");
+        let (mut input, name) = (owner.stdin.take().expect("a pipe"), TableId::Roster.name("pod"));
+        writeln!(input, "delete table {name}; add table {name} {{ flags owner; }}")
+            .expect("written");
+        let has_failed =
+            || pod.health.check_readiness().is_err_and(|it| it.contains("firewall rules"));
         wait_until("the member to report the failure", has_failed);
         assert_eq!(pod.send(&socket(), MEMBER), Dropped);
         drop(input);
@@ -155,16 +121,8 @@ fn damage_to_one_table_sends_no_plaintext_even_without_a_repair() {
         for (command, to_member, to_service) in [
             ("delete table inet getvpn_pod_roster", Dropped, Dropped),
             ("flush table inet getvpn_pod_roster", Dropped, Dropped),
-            (
-                "flush set inet getvpn_pod_roster members_ipv4",
-                Dropped,
-                Dropped,
-            ),
-            (
-                "add element inet getvpn_pod_roster sends_plain_ipv4 { 10.1.0.2 }",
-                Dropped,
-                Dropped,
-            ),
+            ("flush set inet getvpn_pod_roster members_ipv4", Dropped, Dropped),
+            ("add element inet getvpn_pod_roster sends_plain_ipv4 { 10.1.0.2 }", Dropped, Dropped),
             ("delete table inet getvpn_pod_services", Encrypted, Dropped),
             ("delete table inet getvpn_pod", Encrypted, Encrypted),
         ] {
@@ -242,10 +200,7 @@ fn a_new_process_removes_old_rules_and_keeps_what_was_learned() {
         );
         pod.restart(|_| {});
         let listing = run_nft_list("ruleset").expect("nft");
-        assert!(
-            !listing.contains("obsolete") && !listing.contains("getvpn_pod_esp"),
-            "{listing}"
-        );
+        assert!(!listing.contains("obsolete") && !listing.contains("getvpn_pod_esp"), "{listing}");
         assert!(listing.contains("10.1.0.3 . udp . 53"), "{listing}");
     });
 }
@@ -257,9 +212,7 @@ fn marks_of_other_programs_neither_stop_nor_expose_traffic() {
         let pod = start_with_service();
         let marked = |mark| {
             let socket = socket();
-            socket2::SockRef::from(&socket)
-                .set_mark(mark)
-                .expect("a mark");
+            socket2::SockRef::from(&socket).set_mark(mark).expect("a mark");
             socket
         };
         let set_mark = |priority: i32, value: &str| {
@@ -268,16 +221,7 @@ fn marks_of_other_programs_neither_stop_nor_expose_traffic() {
             ));
         };
         // Calico, Tailscale, kube-proxy, Istio, and Cilium with the cluster ID 0x47.
-        for mark in [
-            0x1_0000,
-            0xffff_0000,
-            0x8_0000,
-            0x4000,
-            0x539,
-            0x111,
-            0x0e00,
-            0x1234_0f47,
-        ] {
+        for mark in [0x1_0000, 0xffff_0000, 0x8_0000, 0x4000, 0x539, 0x111, 0x0e00, 0x1234_0f47] {
             set_mark(0, "meta mark");
             assert_eq!(pod.send(&marked(mark), MEMBER), Encrypted, "{mark:#x}");
             for priority in [-150, 0] {
@@ -295,11 +239,7 @@ fn marks_of_other_programs_neither_stop_nor_expose_traffic() {
         nft(
             "delete table inet other; table inet other { chain c { type filter hook postrouting priority 0; meta mark != 0x1004b drop; }; }",
         );
-        assert_eq!(
-            pod.send(&marked(0x1_0000), MEMBER),
-            Encrypted,
-            "other bits are kept"
-        );
+        assert_eq!(pod.send(&marked(0x1_0000), MEMBER), Encrypted, "other bits are kept");
     });
 }
 
@@ -326,10 +266,7 @@ fn a_macvlan_device_inherits_the_protection_of_its_parent() {
                 sent.expect("sent");
             }
         });
-        assert_eq!(
-            server.recv_from(&mut []).expect("a datagram").1.ip(),
-            address(OUTSIDER)
-        );
+        assert_eq!(server.recv_from(&mut []).expect("a datagram").1.ip(), address(OUTSIDER));
     });
 }
 
@@ -362,32 +299,23 @@ fn the_firewall_keeps_its_counters_when_its_rules_change() {
     in_new_netns(|| {
         let pod = start_with_service();
         nft("table ip other { chain c { type nat hook postrouting priority 100; }; }");
-        wait_until("the NAT chain to be seen", || {
-            pod.kernel.desired_rules().host_has_snat
-        });
+        wait_until("the NAT chain to be seen", || pod.kernel.desired_rules().host_has_snat);
         pod.flush();
-        let (intact, open) = (
-            list(TableId::Firewall),
-            pod.kernel.desired_rules().plan.clone(),
-        );
+        let (intact, open) = (list(TableId::Firewall), pod.kernel.desired_rules().plan.clone());
         for drops in 1..=2 {
             pod.set_policy(&TrafficPlan::for_unregistered_member(true, Vec::new()));
             assert!(socket().send_to(b"secret", (OUTSIDER, 53)).is_err());
             pod.set_policy(&open);
             // The sets of the old and the new rules have the same names.
             for port in [849, 848] {
-                pod.kernel
-                    .update_rules(|it| it.firewall.ike_ports = vec![port]);
+                pod.kernel.update_rules(|it| it.firewall.ike_ports = vec![port]);
                 pod.flush();
             }
             let in_kernel = crate::kernel::netfilter::connect()
                 .and_then(|it| read_packet_counts(&it, "getvpn_pod"));
             assert_eq!(in_kernel.expect("counters")["closed_outbound"], drops);
             pod.read_statistics();
-            assert_eq!(
-                pod.kernel.status().statistics.counts["closed_outbound"],
-                drops
-            );
+            assert_eq!(pod.kernel.status().statistics.counts["closed_outbound"], drops);
             assert_eq!(list(TableId::Firewall), intact);
         }
     });
@@ -411,9 +339,8 @@ mod beside_newer_nft {
             pod.change(|feed| {
                 feed.members.insert(address(OUTSIDER));
                 let port = feed.ports.values_mut().next().expect("a Service");
-                port.endpoints = endpoints
-                    .map(|endpoint: std::net::SocketAddr| endpoint.into())
-                    .collect();
+                port.endpoints =
+                    endpoints.map(|endpoint: std::net::SocketAddr| endpoint.into()).collect();
             });
             assert_eq!(pod.send(&socket(), SERVICE), Encrypted);
             pod.deny_outsiders();

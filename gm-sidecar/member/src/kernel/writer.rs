@@ -60,11 +60,7 @@ impl Backend for Writer {
     async fn write_routes(&mut self, rules: &Rules) {
         self.network.pod_has_nat = rules.firewall.host_has_nat && rules.firewall.is_pod;
         self.network.redirect.clone_from(&rules.firewall.redirect);
-        self.routing_error = self
-            .network
-            .install_routing(&rules.plan, self.tun_index)
-            .await
-            .err();
+        self.routing_error = self.network.install_routing(&rules.plan, self.tun_index).await.err();
         if let Some(error) = &self.routing_error {
             log_event!(&messages::ROUTES_FAILED, %error);
         }
@@ -76,10 +72,7 @@ impl Writer {
         // Work on a copy, so that the event loop does not wait for the lock while `nft` runs.
         let mut statistics = self.kernel.status().statistics.clone();
         match statistics.read(&self.socket, member) {
-            Ok(()) => self
-                .kernel
-                .status
-                .send_modify(|it| it.statistics = statistics),
+            Ok(()) => self.kernel.status.send_modify(|it| it.statistics = statistics),
             Err(error) => tracing::debug!(%error, "cannot read the firewall's counters"),
         }
     }
@@ -87,10 +80,7 @@ impl Writer {
     fn commit(&mut self, rules: &Rules, changes: &[Change]) -> Result<(), FirewallError> {
         let member = &rules.firewall.member;
         let names: Vec<TableName> = changes.iter().map(|it| it.table.name(member)).collect();
-        let batches: Vec<_> = names
-            .iter()
-            .zip(changes.iter().map(|it| &it.elements))
-            .collect();
+        let batches: Vec<_> = names.iter().zip(changes.iter().map(|it| &it.elements)).collect();
         // `nft` also takes over if the elements are too many for one netlink message.
         let all_are = |action| changes.iter().all(|change| change.action == action);
         if (all_are(Action::Keep) && self.elements.commit(&batches).is_ok())
@@ -104,9 +94,7 @@ impl Writer {
             script += &self.render(name, &change.action)?;
             if change.action == Action::Keep {
                 let body = rules.render(change.table);
-                let sets = body
-                    .lines()
-                    .filter(|line| change.elements.changes_set_in(line));
+                let sets = body.lines().filter(|line| change.elements.changes_set_in(line));
                 script += &format_addition(name, &Vec::from_iter(sets).join("\n"));
             }
             script += &change.elements.to_nft_commands(name);
@@ -127,10 +115,7 @@ impl Writer {
     ) -> Result<String, FirewallError> {
         let sets = list_sets(&self.socket).map_err(FirewallError::Netlink)?;
         let chains = list_chains(&self.socket).map_err(FirewallError::Netlink)?;
-        let own = sets
-            .iter()
-            .chain(&chains)
-            .filter(|it| it.table() == Some(&table.name));
+        let own = sets.iter().chain(&chains).filter(|it| it.table() == Some(&table.name));
         let mut script = String::new();
         for message in own {
             let is_declared = |kind, name| body.contains(&format!("{kind} {name} {{"));
@@ -142,13 +127,8 @@ impl Writer {
                 _ => continue,
             };
             // Another program may have chosen the name, so it stays out of the script.
-            if !name
-                .bytes()
-                .all(|it| it.is_ascii_alphanumeric() || it == b'_')
-            {
-                return Err(FirewallError::Rejected(format!(
-                    "{table} has an unknown {kind}"
-                )));
+            if !name.bytes().all(|it| it.is_ascii_alphanumeric() || it == b'_') {
+                return Err(FirewallError::Rejected(format!("{table} has an unknown {kind}")));
             }
             let _ = writeln!(script, "delete {kind} {table} {name}");
         }
@@ -194,11 +174,7 @@ impl Writer {
 fn keeps_hook(chain: &str, old_body: &str, body: &str) -> bool {
     let [old, new] = [old_body, body].map(|it| {
         let (_, contents) = it.split_once(&format!("chain {chain} {{"))?;
-        contents
-            .trim_start()
-            .strip_prefix("type ")?
-            .split(';')
-            .next()
+        contents.trim_start().strip_prefix("type ")?.split(';').next()
     });
     old.is_some() && old == new
 }

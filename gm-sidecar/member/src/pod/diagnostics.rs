@@ -69,7 +69,5 @@ async fn probe(
         probe_and_count_plaintext(&probe, TUN_NAME).map_err(|error| error.to_string())
     });
     let outcome = outcome.await.unwrap_or_else(|error| Err(error.to_string()));
-    outcome
-        .map(Json)
-        .map_err(|error| (StatusCode::INTERNAL_SERVER_ERROR, error))
+    outcome.map(Json).map_err(|error| (StatusCode::INTERNAL_SERVER_ERROR, error))
 }

@@ -165,9 +165,8 @@ impl Enrolment {
 
     /// Returns `false` on timeout.
     async fn wait_for_current_feed(&self, timeout: Duration) -> bool {
-        let current = self
-            .feed
-            .wait_until(|feed| feed.is_synchronized() && feed.stale_since().is_none());
+        let current =
+            self.feed.wait_until(|feed| feed.is_synchronized() && feed.stale_since().is_none());
         tokio::time::timeout(timeout, current).await.is_ok()
     }
 
@@ -213,11 +212,7 @@ impl Enrolment {
         self.enrolled_at = runtime::clock::now();
         self.renew_at = Some(self.enrolled_at + Duration::from_secs(response.renew_after_seconds));
         let update = self.apply_response(&response.configured)?;
-        tracing::info!(
-            revision = self.revision,
-            groups = update.settings.len(),
-            "enrolled"
-        );
+        tracing::info!(revision = self.revision, groups = update.settings.len(), "enrolled");
         Ok(update)
     }
 
@@ -232,11 +227,7 @@ impl Enrolment {
         let mut config = Config::parse(&text, &base.join("configuration"))?;
         config.base.clone_from(base);
         config.control_socket = Some(self.pod_env.control_socket_path());
-        let PodEnvironment {
-            interfaces,
-            failure_mode,
-            ..
-        } = &self.pod_env;
+        let PodEnvironment { interfaces, failure_mode, .. } = &self.pod_env;
         if self.pod_env.is_host {
             host_mode::resolve_interfaces(&mut config.interfaces, interfaces);
             self.rejection = host_mode::check_config(&config);
@@ -250,8 +241,7 @@ impl Enrolment {
         let files = CredentialWatcher::new(&config);
         let settings = credentials::load_group_settings(&config)?;
         self.credential_watcher = Some(files);
-        self.subscriptions
-            .apply_settings(response.feed.as_ref(), &self.operator);
+        self.subscriptions.apply_settings(response.feed.as_ref(), &self.operator);
         self.revision.clone_from(&response.revision);
         let groups = config.groups.iter().filter(|group| group.scope.is_none());
         self.group_ids = groups.map(|group| group.group_id).collect();
@@ -261,11 +251,7 @@ impl Enrolment {
         if !response.origins.is_empty() {
             self.origins.clone_from(&response.origins);
         }
-        Ok(ConfigUpdate {
-            config,
-            settings,
-            recreated_groups,
-        })
+        Ok(ConfigUpdate { config, settings, recreated_groups })
     }
 
     fn save(&self, response: &WatchResponse) {
@@ -306,11 +292,7 @@ impl Enrolment {
             let now = runtime::clock::now();
             let due = self.renew_at.is_none_or(|at| now >= at)
                 || should_renew_early(&self.latest.get(), now.duration_since(self.enrolled_at));
-            let result = if due {
-                self.enrol().await.map(Some)
-            } else {
-                self.watch(stream).await
-            };
+            let result = if due { self.enrol().await.map(Some) } else { self.watch(stream).await };
             let new_config = match result {
                 Ok(new_config) => {
                     backoff = INITIAL_BACKOFF;
@@ -326,18 +308,16 @@ impl Enrolment {
                         problem = problem.to_string(),
                         "cannot reach the operator; keeping the current configuration"
                     );
-                    let reconnected = self
-                        .feed
-                        .wait_until(move |feed| feed.configuration_stream() != stream);
+                    let reconnected =
+                        self.feed.wait_until(move |feed| feed.configuration_stream() != stream);
                     let _ = tokio::time::timeout(backoff, reconnected).await;
                     backoff = (backoff * 2).min(MAX_BACKOFF);
                     None
                 }
             };
             if let Some(update) = new_config.or_else(|| self.reload_credentials()) {
-                let fields = host_config
-                    .as_ref()
-                    .map(|it| changes_needing_restart(it, &update.config));
+                let fields =
+                    host_config.as_ref().map(|it| changes_needing_restart(it, &update.config));
                 if let Some(fields) = fields.filter(|it| !it.is_empty()) {
                     return tracing::info!(
                         ?fields,
@@ -357,9 +337,7 @@ impl Enrolment {
     /// Reloads the credential files if they changed, and returns the resulting update. This catches
     /// a new pre-shared key in a Secret, which the operator does not announce.
     fn reload_credentials(&mut self) -> Option<ConfigUpdate> {
-        self.credential_watcher
-            .as_mut()
-            .and_then(CredentialWatcher::reload_if_changed)
+        self.credential_watcher.as_mut().and_then(CredentialWatcher::reload_if_changed)
     }
 
     /// Reports the member's status and waits for a new configuration: on the feed if there is a
@@ -374,9 +352,9 @@ impl Enrolment {
             Some(_) => Duration::from_secs(MAX_WAIT_SECONDS.into()),
             None => STATUS_REPORT_INTERVAL,
         };
-        let until_renewal = self.renew_at.map_or(max_wait, |at| {
-            at.saturating_duration_since(runtime::clock::now())
-        });
+        let until_renewal = self
+            .renew_at
+            .map_or(max_wait, |at| at.saturating_duration_since(runtime::clock::now()));
         let wait = until_renewal.clamp(Duration::from_secs(1), max_wait);
         let report = self.build_status_report();
         let wait = match report.groups.iter().all(|it| it.registered) {
@@ -422,9 +400,7 @@ impl Enrolment {
         let host = response.feed.as_ref().and_then(|it| it.host.as_ref());
         let has_new_lifetime = host.is_some_and(|host| {
             Some(host.certificate_seconds)
-                != self
-                    .feed
-                    .read(|feed| Some(feed.settings()?.host.as_ref()?.certificate_seconds))
+                != self.feed.read(|feed| Some(feed.settings()?.host.as_ref()?.certificate_seconds))
         });
         if has_new_lifetime
             || self.lacks_certificate(&response)
@@ -453,10 +429,8 @@ impl Enrolment {
         let mut report = self.latest.get();
         // The operator must not take a pod out of a group just because it has not reported yet.
         if report.groups.is_empty() {
-            let unregistered = |id: &u32| control::report::GroupReport {
-                group_id: *id,
-                ..Default::default()
-            };
+            let unregistered =
+                |id: &u32| control::report::GroupReport { group_id: *id, ..Default::default() };
             report.groups = self.group_ids.iter().map(unregistered).collect();
         }
         let groups = report.groups.iter().map(|group| GroupReport {

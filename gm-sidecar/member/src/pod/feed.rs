@@ -46,11 +46,7 @@ pub async fn reconnect_forever<F: Future<Output = io::Result<()>>>(
     let (mut backoff, mut logged) = (MIN_BACKOFF, String::new());
     loop {
         let started = runtime::clock::now();
-        let problem = connect()
-            .await
-            .err()
-            .map(|it| it.to_string())
-            .unwrap_or_default();
+        let problem = connect().await.err().map(|it| it.to_string()).unwrap_or_default();
         if runtime::clock::now() > started + IDLE_TIMEOUT {
             (backoff, logged) = (MIN_BACKOFF, String::new());
         }
@@ -114,13 +110,10 @@ impl Subscriptions {
                     let max_bytes = MAX_JOURNAL_BYTES / groups.len() as u64;
                     Journal::new(&self.state_dir, &group.name, max_bytes)
                 });
-                if self
-                    .feed
-                    .read(|feed| feed.group_state(group.group_id).is_none())
+                if self.feed.read(|feed| feed.group_state(group.group_id).is_none())
                     && let Some(saved) = journal.as_ref().and_then(Journal::load)
                 {
-                    self.feed
-                        .handle_response(group.group_id, Response::Snapshot(saved));
+                    self.feed.handle_response(group.group_id, Response::Snapshot(saved));
                 }
                 let subscription = Subscription {
                     journal: journal.map(|journal| Arc::new(tokio::sync::Mutex::new(journal))),
@@ -142,9 +135,7 @@ impl Subscriptions {
 
     /// Replaces all streams. The feed stays current meanwhile.
     pub(super) fn restart(&mut self, operator: &OperatorClient) {
-        std::mem::take(&mut self.running)
-            .values()
-            .for_each(AbortHandle::abort);
+        std::mem::take(&mut self.running).values().for_each(AbortHandle::abort);
         let settings = self.feed.read(|feed| feed.settings().cloned());
         self.apply_settings(settings.as_ref(), operator);
     }
@@ -212,17 +203,14 @@ impl Subscription {
             return false;
         }
         let group_id = self.group.group_id;
-        let mut response = self
-            .feed
-            .read(|feed| response.with_known_keys(feed.group_state(group_id)));
+        let mut response =
+            self.feed.read(|feed| response.with_known_keys(feed.group_state(group_id)));
         let is_heartbeat = matches!(&response, Response::Update(update) if update.is_empty());
         if let Some(journal) = self.journal.clone().filter(|_| !is_heartbeat) {
             let mut journal = journal.lock_owned().await;
             let feed = self.feed.clone();
             let save = move || {
-                journal.record(&response, || {
-                    feed.read(|feed| feed.group_state(group_id).cloned())
-                });
+                journal.record(&response, || feed.read(|feed| feed.group_state(group_id).cloned()));
                 response
             };
             response = run_blocking(save).await;
@@ -297,13 +285,9 @@ impl Subscription {
         // nftables.
         let join = async {
             acknowledged.notified().await;
-            self.feed
-                .wait_until(|feed| feed.desired_state().is_some())
-                .await;
+            self.feed.wait_until(|feed| feed.desired_state().is_some()).await;
             self.feed.flush().await?;
-            let confirmed = self
-                .feed
-                .read(|feed| feed.is_known_to_all_members(group_id));
+            let confirmed = self.feed.read(|feed| feed.is_known_to_all_members(group_id));
             send(&Request::Join(JoinRequest {
                 confirmed,
                 public_key: self.feed.read(|feed| feed.keys.table().own_key()),

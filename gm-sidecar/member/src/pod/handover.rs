@@ -51,9 +51,5 @@ pub(super) fn set_up_handover(
             Err(error) => tracing::warn!(%error, "cannot hand over to the next process"),
         }
     });
-    Ok(RunOptions {
-        inherited,
-        successor: Some(successor),
-        ..RunOptions::default()
-    })
+    Ok(RunOptions { inherited, successor: Some(successor), ..RunOptions::default() })
 }

@@ -26,24 +26,18 @@ pub(crate) fn resolve_interfaces(configured: &mut Vec<String>, detected: &[Strin
 pub(super) fn check_config(config: &Config) -> Option<String> {
     let mut names = config.interfaces.iter().chain(&config.local_interface);
     let missing = names.find(|it| nix::net::if_::if_nametoindex(it.as_str()).is_err())?;
-    Some(format!(
-        "the host has no interface `{missing}`, and keeps its previous configuration"
-    ))
+    Some(format!("the host has no interface `{missing}`, and keeps its previous configuration"))
 }
 
 pub(crate) fn load_saved_config(directory: &Path, detected: &[String]) -> Option<Config> {
-    let text = SavedEnrolment::load(directory)?
-        .configured
-        .configuration
-        .to_string();
+    let text = SavedEnrolment::load(directory)?.configured.configuration.to_string();
     let mut config = Config::parse(&text, directory).ok()?;
     resolve_interfaces(&mut config.interfaces, detected);
     Some(config)
 }
 
 pub(super) async fn finish_joining(directory: PathBuf, feed: Feed) {
-    feed.wait_until(|feed| feed.settings().is_some() && !feed.is_inbound_only())
-        .await;
+    feed.wait_until(|feed| feed.settings().is_some() && !feed.is_inbound_only()).await;
     // The file is missing after the first start.
     let _ = std::fs::remove_file(directory.join(JOINING_FILE));
 }

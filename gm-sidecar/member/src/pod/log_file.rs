@@ -20,10 +20,7 @@ pub struct LogWriter {
 
 impl LogWriter {
     pub fn new(directory: PathBuf) -> Self {
-        Self {
-            directory,
-            file: None,
-        }
+        Self { directory, file: None }
     }
 
     pub fn append(&mut self, line: &str) -> io::Result<()> {
@@ -65,9 +62,7 @@ mod tests {
             log.append(&format!("{number:1023}")).expect("written");
         }
         let log = read(directory.path());
-        let numbers = log
-            .lines()
-            .map(|line| line.trim().parse::<u32>().expect("a number"));
+        let numbers = log.lines().map(|line| line.trim().parse::<u32>().expect("a number"));
         assert!(numbers.eq(128..200));
     }
 

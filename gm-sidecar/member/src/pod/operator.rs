@@ -235,10 +235,7 @@ impl OperatorClient {
         // Drive the connection in a background task, which exits after the response. Ignore its
         // result, because `send_request` reports connection errors.
         tokio::spawn(connection.with_upgrades());
-        let response = sender
-            .send_request(request)
-            .await
-            .map_err(to_request_error)?;
+        let response = sender.send_request(request).await.map_err(to_request_error)?;
         (self.token.handle_response(attempt, &response)).map_err(to_request_error)?;
         Ok(response)
     }
@@ -254,8 +251,7 @@ impl OperatorClient {
             .unwrap_or_default()
             .parse()
             .map_err(|error| failed_at(pod_layout::ENDPOINT_FILE, &error))?;
-        self.address
-            .send_if_modified(|known| known.replace(endpoint) != Some(endpoint));
+        self.address.send_if_modified(|known| known.replace(endpoint) != Some(endpoint));
         let pinned = lock(&self.trust).clone();
         let name = match &pinned.name {
             Some(name) => name.clone(),
@@ -267,16 +263,12 @@ impl OperatorClient {
         let config = build_tls_config(&trust, &pinned)
             .map_err(|error| failed_at(pod_layout::TRUST_FILE, &error))?;
         let connect = async {
-            let stream = open_socket_with_fwmark(endpoint, self.mark)?
-                .connect(endpoint)
-                .await?;
+            let stream = open_socket_with_fwmark(endpoint, self.mark)?.connect(endpoint).await?;
             TlsConnector::from(config).connect(name, stream).await
         };
         match tokio::time::timeout(CONNECT_TIMEOUT, connect).await {
             Ok(result) => result.map_err(|error| failed_at(&endpoint.to_string(), &error)),
-            Err(_) => Err(to_request_error(format!(
-                "{endpoint}: connection timed out"
-            ))),
+            Err(_) => Err(to_request_error(format!("{endpoint}: connection timed out"))),
         }
     }
 
@@ -307,19 +299,13 @@ async fn with_timeout<T>(
 }
 
 async fn read_body(response: Response<Incoming>) -> Result<Bytes, OperatorError> {
-    let body = Limited::new(response.into_body(), MAX_RESPONSE_BYTES)
-        .collect()
-        .await;
+    let body = Limited::new(response.into_body(), MAX_RESPONSE_BYTES).collect().await;
     Ok(body.map_err(to_request_error)?.to_bytes())
 }
 
 /// Opens a TCP socket with `mark` set, so that its packets pass the firewall.
 fn open_socket_with_fwmark(remote: SocketAddr, mark: u32) -> io::Result<TcpSocket> {
-    let socket = Socket::new(
-        Domain::for_address(remote),
-        Type::STREAM,
-        Some(Protocol::TCP),
-    )?;
+    let socket = Socket::new(Domain::for_address(remote), Type::STREAM, Some(Protocol::TCP))?;
     // Skip mark 0: it is the default, and setting it explicitly would require privileges.
     if mark != 0 {
         socket.set_mark(mark)?;
@@ -328,9 +314,7 @@ fn open_socket_with_fwmark(remote: SocketAddr, mark: u32) -> io::Result<TcpSocke
     socket.set_nonblocking(true)?;
     socket.set_tcp_nodelay(true)?;
     socket.set_tcp_keepalive(
-        &TcpKeepalive::new()
-            .with_time(TCP_KEEPALIVE_IDLE_TIME)
-            .with_interval(CONNECT_TIMEOUT),
+        &TcpKeepalive::new().with_time(TCP_KEEPALIVE_IDLE_TIME).with_interval(CONNECT_TIMEOUT),
     )?;
     Ok(TcpSocket::from_std_stream(socket.into()))
 }
@@ -343,9 +327,7 @@ fn bind_source_port(socket: &Socket, remote: SocketAddr) -> io::Result<()> {
     };
     let mut random = [0; 2];
     runtime::entropy::fill(&mut random);
-    let ports = OPERATOR_SOURCE_PORTS
-        .cycle()
-        .skip(u16::from_ne_bytes(random).into());
+    let ports = OPERATOR_SOURCE_PORTS.cycle().skip(u16::from_ne_bytes(random).into());
     for port in ports.take(OPERATOR_SOURCE_PORTS.len()) {
         match socket.bind(&SocketAddr::new(any, port).into()) {
             Err(error) if error.kind() == io::ErrorKind::AddrInUse => {}
@@ -395,10 +377,7 @@ fn parse_response<A: DeserializeOwned>(
     if status == StatusCode::SERVICE_UNAVAILABLE {
         return Err(OperatorError::NotReady(rejection.message));
     }
-    Err(OperatorError::Rejected {
-        reason: rejection.reason,
-        message: rejection.message,
-    })
+    Err(OperatorError::Rejected { reason: rejection.reason, message: rejection.message })
 }
 
 #[cfg(test)]
@@ -434,10 +413,7 @@ mod tests {
         let post = async |name: &str, ca_fingerprint: &str| {
             let trust = OperatorTrust {
                 name: Some(name.to_owned()).filter(|name| !name.is_empty()),
-                ca_fingerprints: ca_fingerprint
-                    .split_whitespace()
-                    .map(str::to_owned)
-                    .collect(),
+                ca_fingerprints: ca_fingerprint.split_whitespace().map(str::to_owned).collect(),
             };
             let operator = OperatorClient::new(directory.path(), 0, trust);
             let response = operator.post::<u32>("/", &(), Duration::ZERO).await;
@@ -446,9 +422,7 @@ mod tests {
         assert_eq!(post("operator.test", &fingerprint).await, Ok(Some(7)));
         assert_eq!(post("", "").await, Ok(Some(7)), "older pods have no pins");
         let other = "0".repeat(64);
-        let rejected = post("operator.test", &other)
-            .await
-            .expect_err("the CA is not pinned");
+        let rejected = post("operator.test", &other).await.expect_err("the CA is not pinned");
         assert!(rejected.contains("no CA in this bundle"), "{rejected}");
         let rejected = post("another.test", &fingerprint).await;
         rejected.expect_err("the pinned name overrides the server name file");
@@ -467,9 +441,8 @@ mod tests {
             runtime().block_on(async {
                 let directory = tempfile::tempdir().expect("temporary directory");
                 let router = Router::new().fallback(async |headers: header::HeaderMap| {
-                    let next_hops = headers
-                        .get(NEXT_HOPS)
-                        .and_then(|next_hops| next_hops.to_str().ok());
+                    let next_hops =
+                        headers.get(NEXT_HOPS).and_then(|next_hops| next_hops.to_str().ok());
                     serde_json::json!(next_hops).to_string()
                 });
                 mock_operator::start(directory.path(), router).await;
@@ -484,10 +457,7 @@ mod tests {
     fn classifies_responses_by_status() {
         let nothing = parse_response::<u32>(StatusCode::NO_CONTENT, b"");
         assert!(matches!(nothing, Ok(None)));
-        assert!(matches!(
-            parse_response::<u32>(StatusCode::OK, b"7"),
-            Ok(Some(7))
-        ));
+        assert!(matches!(parse_response::<u32>(StatusCode::OK, b"7"), Ok(Some(7))));
         let body = br#"{"reason":"NotSelected","message":"no GroupMember chooses it"}"#;
         let error = parse_response::<u32>(StatusCode::FORBIDDEN, body).expect_err("refused");
         assert_eq!(

@@ -26,9 +26,8 @@ pub enum Probe {
 pub fn run(probe: Probe, socket: &Path) -> Result<(), String> {
     let seconds = std::env::var(crds::pod::STARTUP_WAIT_SECONDS).ok();
     let seconds = seconds.and_then(|text| text.parse::<u16>().ok());
-    let timeout = seconds.map_or(DEFAULT_STARTUP_TIMEOUT, |seconds| {
-        Duration::from_secs(seconds.into())
-    });
+    let timeout =
+        seconds.map_or(DEFAULT_STARTUP_TIMEOUT, |seconds| Duration::from_secs(seconds.into()));
     let deadline = Instant::now() + timeout;
     loop {
         let result = run_once(probe, socket);
@@ -44,8 +43,8 @@ fn run_once(probe: Probe, socket: &Path) -> Result<(), String> {
     match probe {
         Probe::Live => Ok(()),
         Probe::Startup | Probe::Ready if report.ready => Ok(()),
-        Probe::Startup | Probe::Ready => Err(report
-            .not_ready
-            .unwrap_or_else(|| "the member is not ready".to_owned())),
+        Probe::Startup | Probe::Ready => {
+            Err(report.not_ready.unwrap_or_else(|| "the member is not ready".to_owned()))
+        }
     }
 }

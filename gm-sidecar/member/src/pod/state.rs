@@ -42,13 +42,7 @@ pub(super) fn replace_key(directory: &Path, key: &KeyPair) -> Result<(), PodErro
     let saved = SavedEnrolment::load(directory);
     write_key(directory, key)?;
     let public_key = key.public_key_pem();
-    saved.map_or(Ok(()), |saved| {
-        SavedEnrolment {
-            public_key,
-            ..saved
-        }
-        .save(directory)
-    })
+    saved.map_or(Ok(()), |saved| SavedEnrolment { public_key, ..saved }.save(directory))
 }
 
 fn write_key(directory: &Path, key: &KeyPair) -> Result<(), PodError> {
@@ -67,9 +61,7 @@ pub(super) fn load_or_generate_pair_key(directory: &Path) -> Result<PrivateKey, 
         }
     }
     let text = runtime::text::read(&path).map_err(|error| PodError::with_path(&path, error))?;
-    let key = hex::decode(text.trim())
-        .ok()
-        .and_then(|it| PrivateKey::new(&Zeroizing::new(it)));
+    let key = hex::decode(text.trim()).ok().and_then(|it| PrivateKey::new(&Zeroizing::new(it)));
     key.ok_or_else(|| {
         PodError::with_path(
             &path,
@@ -128,19 +120,14 @@ pub(super) fn write_certificates(
         }
         create_private_dir(&group).map_err(|error| PodError::with_path(&group, error))?;
         write_atomically(&group.join(pod_layout::CHAIN_FILE), &certificate.chain)?;
-        write_atomically(
-            &group.join(pod_layout::GROUP_TRUST_FILE),
-            &certificate.trust,
-        )?;
+        write_atomically(&group.join(pod_layout::GROUP_TRUST_FILE), &certificate.trust)?;
     }
     Ok(())
 }
 
 pub(super) fn write_atomically(path: &Path, text: &str) -> Result<(), PodError> {
     let written = crate::replace_file(path, text.as_bytes());
-    written
-        .map(drop)
-        .map_err(|error| PodError::with_path(path, error))
+    written.map(drop).map_err(|error| PodError::with_path(path, error))
 }
 
 #[cfg(test)]
@@ -186,10 +173,8 @@ mod tests {
         assert_eq!(first.public_key_pem(), second.public_key_pem());
         write_certificates(directory.path(), &[certificate("voice")]).expect("written");
         for file in ["member.key", "voice/chain.pem", "voice/trust.pem"] {
-            let mode = fs::metadata(directory.path().join(file))
-                .expect("there")
-                .permissions()
-                .mode();
+            let mode =
+                fs::metadata(directory.path().join(file)).expect("there").permissions().mode();
             assert_eq!(mode & 0o777, 0o600, "{file}");
         }
         for outside in ["../x", "..", "a/b", "/etc"] {

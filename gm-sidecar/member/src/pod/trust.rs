@@ -37,10 +37,7 @@ impl OperatorTrust {
                 pod_layout::OPERATOR_CA_FINGERPRINTS,
                 format!("`{other}` is not a SHA-256 fingerprint (64 lowercase hex digits)"),
             )),
-            None => Ok(Self {
-                name,
-                ca_fingerprints,
-            }),
+            None => Ok(Self { name, ca_fingerprints }),
         }
     }
 
@@ -48,9 +45,7 @@ impl OperatorTrust {
     /// certificate.
     pub(super) fn trusts_ca(&self, ca_der: &[u8]) -> bool {
         self.ca_fingerprints.is_empty()
-            || self
-                .ca_fingerprints
-                .contains(&runtime::tls::fingerprint(ca_der))
+            || self.ca_fingerprints.contains(&runtime::tls::fingerprint(ca_der))
     }
 
     /// Replaces the pinned CA fingerprints after a CA rotation, and returns whether they changed.
@@ -76,10 +71,7 @@ fn is_fingerprint(text: &str) -> bool {
 /// Loads the CA fingerprints that a previous run saved, if any.
 pub(super) fn load_saved_pins(state: &Path) -> Vec<String> {
     let text = std::fs::read_to_string(state.join(super::state::CA_PINS_FILE));
-    text.unwrap_or_default()
-        .lines()
-        .map(str::to_owned)
-        .collect()
+    text.unwrap_or_default().lines().map(str::to_owned).collect()
 }
 
 /// Prevents `config` from weakening the protection that the pod was created with. Restores any
@@ -117,10 +109,7 @@ mod tests {
         let mut trust = OperatorTrust::new(None, Some(&written)).expect("fingerprints");
         assert!(!trust.trusts_ca(b"an authority"));
         assert!(!trust.update_pins(&[one.clone(), two.clone()]), "known");
-        assert!(
-            !trust.update_pins(&[]),
-            "older operators send no fingerprints"
-        );
+        assert!(!trust.update_pins(&[]), "older operators send no fingerprints");
         assert!(!trust.update_pins(&["nonsense".to_owned()]));
         let hash = runtime::tls::fingerprint(b"an authority");
         assert!(trust.update_pins(&[two, hash]));

@@ -24,9 +24,7 @@ impl PlaintextCounter {
         let tables = connect().and_then(|socket| messages::list_tables(&socket));
         for table in tables.map_err(FirewallError::Netlink)? {
             let name = table.table().unwrap_or_default();
-            let pid = name
-                .strip_prefix(PROBE_TABLE_PREFIX)
-                .and_then(|pid| pid.parse::<u32>().ok());
+            let pid = name.strip_prefix(PROBE_TABLE_PREFIX).and_then(|pid| pid.parse::<u32>().ok());
             if pid.is_some_and(|pid| !Path::new(&format!("/proc/{pid}")).exists()) {
                 remove_table(&TableName::inet(name))?;
             }
@@ -118,18 +116,9 @@ mod tests {
         let web = render_ruleset(&test_probe("10.1.0.3:443", ProbeKind::Tcp), "getvpn0");
         let ping = render_ruleset(&test_probe("[fd00::3]:0", ProbeKind::Icmp), "getvpn0");
         for (rules, rule) in [
-            (
-                &web,
-                "oifname != \"getvpn0\" ip daddr 10.1.0.3 tcp dport 443 tcp sport 61009 ",
-            ),
-            (
-                &web,
-                "iifname != \"getvpn0\" ip saddr 10.1.0.3 tcp sport 443 tcp dport 61009 ",
-            ),
-            (
-                &ping,
-                "ip6 daddr fd00::3 icmpv6 type { echo-request, echo-reply } ",
-            ),
+            (&web, "oifname != \"getvpn0\" ip daddr 10.1.0.3 tcp dport 443 tcp sport 61009 "),
+            (&web, "iifname != \"getvpn0\" ip saddr 10.1.0.3 tcp sport 443 tcp dport 61009 "),
+            (&ping, "ip6 daddr fd00::3 icmpv6 type { echo-request, echo-reply } "),
         ] {
             assert!(rules.contains(rule), "{rules}");
         }
@@ -160,16 +149,9 @@ mod tests {
                 let (_, from) = theirs.recv_from(&mut [0]).expect("receive the probe");
                 theirs.send_to(b"!", from).expect("sent");
                 ours.recv_from(&mut [0]).expect("receive the response");
-                assert_eq!(
-                    counter.read_packet_count().expect("counters"),
-                    counted,
-                    "{device}"
-                );
+                assert_eq!(counter.read_packet_count().expect("counters"), counted, "{device}");
             }
-            assert_eq!(
-                run_nft_list("tables").expect("a list"),
-                "table inet getvpn-reach-1\n"
-            );
+            assert_eq!(run_nft_list("tables").expect("a list"), "table inet getvpn-reach-1\n");
         });
     }
 }

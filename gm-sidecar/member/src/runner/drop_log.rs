@@ -48,10 +48,7 @@ mod tests {
         let start = runtime::clock::now();
         let mut drops = DropLogLimiter::default();
         let mut poll = |seconds: u64, replayed: u64, dummies: u64| {
-            let counters = [
-                (DropReason::Replayed, replayed),
-                (DropReason::Dummy, dummies),
-            ];
+            let counters = [(DropReason::Replayed, replayed), (DropReason::Dummy, dummies)];
             drops.take_drop_counts_to_log(start + Duration::from_secs(seconds), &counters)
         };
         assert_eq!(poll(0, 0, 5), []);

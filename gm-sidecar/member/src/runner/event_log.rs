@@ -59,30 +59,21 @@ impl EventLog {
             MemberEventKind::RegistrationStarted { reason, .. } => {
                 self.attempts.insert(group, (now, *reason));
             }
-            MemberEventKind::Registered {
-                key_server,
-                identity,
-                policy_revision,
-                ..
-            } => self.trace_registration(now, group, *key_server, |span| {
-                span.set_attribute("getvpn.result", "registered");
-                span.set_attribute("getvpn.key_server.identity", identity.clone());
-                if let Some(revision) = policy_revision {
-                    span.set_attribute("getvpn.policy_revision", revision.to_string());
-                }
-            }),
+            MemberEventKind::Registered { key_server, identity, policy_revision, .. } => self
+                .trace_registration(now, group, *key_server, |span| {
+                    span.set_attribute("getvpn.result", "registered");
+                    span.set_attribute("getvpn.key_server.identity", identity.clone());
+                    if let Some(revision) = policy_revision {
+                        span.set_attribute("getvpn.policy_revision", revision.to_string());
+                    }
+                }),
             MemberEventKind::RegistrationFailed { key_server, cause } => {
                 self.trace_registration(now, group, *key_server, |span| {
                     span.set_attribute("getvpn.result", "failed");
                     span.set_error(cause.clone());
                 });
             }
-            MemberEventKind::RekeyAccepted {
-                message_id,
-                traffic_keys,
-                new_rekey_sa,
-                age,
-            } => {
+            MemberEventKind::RekeyAccepted { message_id, traffic_keys, new_rekey_sa, age } => {
                 // Start the span at the time when the key server created the rekey.
                 let created_at = now.checked_sub(*age).unwrap_or(now);
                 traces::record_span("rekey", created_at, |span| {
@@ -132,11 +123,7 @@ impl EventLog {
 fn log_member_event(event: &MemberEvent, left_out: u64) {
     let (group, message) = (event.group_id, messages::message_for_event(&event.kind));
     match &event.kind {
-        MemberEventKind::RegistrationStarted {
-            key_server,
-            protocol,
-            reason,
-        } => {
+        MemberEventKind::RegistrationStarted { key_server, protocol, reason } => {
             log_event!(message, group, %key_server, reason = reason.label(), protocol = protocol.as_str());
         }
         MemberEventKind::Registered {
@@ -161,18 +148,10 @@ fn log_member_event(event: &MemberEvent, left_out: u64) {
         MemberEventKind::Waiting { wait } => {
             log_event!(message, group, wait_seconds = wait.as_secs_f64());
         }
-        MemberEventKind::RegistrationDue { reason, delay } => log_event!(
-            message,
-            group,
-            reason = reason.label(),
-            delay_seconds = delay.as_secs_f64()
-        ),
-        MemberEventKind::RekeyAccepted {
-            message_id,
-            traffic_keys,
-            new_rekey_sa,
-            age,
-        } => {
+        MemberEventKind::RegistrationDue { reason, delay } => {
+            log_event!(message, group, reason = reason.label(), delay_seconds = delay.as_secs_f64())
+        }
+        MemberEventKind::RekeyAccepted { message_id, traffic_keys, new_rekey_sa, age } => {
             let spis: Vec<String> = traffic_keys.iter().map(ToString::to_string).collect();
             log_event!(
                 message,
@@ -188,12 +167,9 @@ fn log_member_event(event: &MemberEvent, left_out: u64) {
         }
         MemberEventKind::PolicyUnusable { cause } => log_event!(message, group, cause),
         MemberEventKind::AttributesIgnored { numbers } => log_event!(message, group, ?numbers),
-        MemberEventKind::VolumeNearlyUsed {
-            spi,
-            bytes,
-            limit,
-            switches_early: ahead,
-        } => log_event!(message, group, %spi, "octets" = bytes, limit, ahead),
+        MemberEventKind::VolumeNearlyUsed { spi, bytes, limit, switches_early: ahead } => {
+            log_event!(message, group, %spi, "octets" = bytes, limit, ahead)
+        }
         MemberEventKind::DuplicateRekey
         | MemberEventKind::Excluded
         | MemberEventKind::KeysExpired

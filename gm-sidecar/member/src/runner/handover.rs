@@ -50,9 +50,7 @@ pub(crate) fn connect_to_predecessor(path: &Path) -> io::Result<UnixStream> {
 }
 
 pub(super) fn supports_redirect(successor: &UnixStream) -> bool {
-    successor
-        .peer_addr()
-        .is_ok_and(|address| !address.is_unnamed())
+    successor.peer_addr().is_ok_and(|address| !address.is_unnamed())
 }
 
 /// Connection to the previous member process. Closing it tells that process to stop handling
@@ -152,11 +150,7 @@ impl Runner {
                 break has_keys;
             }
             let due = self.member.poll_timeout();
-            let limit = if waits_for_links {
-                link_deadline
-            } else {
-                deadline
-            };
+            let limit = if waits_for_links { link_deadline } else { deadline };
             let due = due.map_or(limit, |(at, _)| at.min(limit));
             tokio::select! {
                 datagram = self.ike.receive() => self.handle_datagram(&datagram),

@@ -29,10 +29,7 @@ impl Runner {
                 self.install_data_plane();
             }
         }
-        let (rules, flows) = (
-            self.kernel.desired_rules(),
-            self.data_path.fast_path_flows(),
-        );
+        let (rules, flows) = (self.kernel.desired_rules(), self.data_path.fast_path_flows());
         if rules.is_forwarding {
             self.data_path.start_pmtu_listener();
         }
@@ -40,18 +37,15 @@ impl Runner {
         if !self.config.presets.is_empty() && self.build_traffic_plan() != rules.plan {
             self.enforce_at.get_or_insert(clock::now());
         }
-        self.multicast
-            .sync_memberships(self.kernel.redirects_inbound());
+        self.multicast.sync_memberships(self.kernel.redirects_inbound());
         let operator = self.operator.as_ref().map(|it| *it.borrow());
         if let Some(operator) = operator.filter(|it| *it != rules.firewall.operator) {
-            self.kernel
-                .update_rules(|it| it.firewall.operator = operator);
+            self.kernel.update_rules(|it| it.firewall.operator = operator);
         }
         if !rules.has_fast_path && !flows.is_empty() {
             self.kernel.update_rules(|it| it.has_fast_path = true);
         }
-        self.kernel
-            .update_elements(|it| it.esp_flows = Arc::new(flows));
+        self.kernel.update_elements(|it| it.esp_flows = Arc::new(flows));
         if ticks.is_multiple_of(POLL_INTERVAL_TICKS) {
             // Poll for a change of the local source address instead of using netlink events. An
             // address disappears briefly while it is renewed, and netlink would report that as a
@@ -70,10 +64,7 @@ impl Runner {
         }
         let old = std::mem::take(&mut self.warnings);
         let dependency = host_warnings::check_route_dependency(&self.config).await;
-        for warning in dependency
-            .into_iter()
-            .chain(host_warnings::check_coverage(&rules))
-        {
+        for warning in dependency.into_iter().chain(host_warnings::check_coverage(&rules)) {
             if !old.contains(&warning) {
                 runtime::log_event!(&messages::HOST_MISCONFIGURED, warning);
             }
@@ -102,9 +93,7 @@ impl Runner {
         let nearly_exhausted: Vec<_> = statistics
             .iter()
             .filter(|statistics| {
-                statistics
-                    .remaining_ivs
-                    .is_some_and(|left| left < IV_EXHAUSTION_THRESHOLD)
+                statistics.remaining_ivs.is_some_and(|left| left < IV_EXHAUSTION_THRESHOLD)
             })
             .map(|statistics| statistics.spi)
             .collect();

@@ -14,11 +14,7 @@ impl Runner {
     /// Applies the settings that can change at run time, and warns about changes that need a
     /// restart.
     pub(super) async fn reconfigure(&mut self, update: ConfigUpdate) {
-        let ConfigUpdate {
-            mut config,
-            mut settings,
-            recreated_groups: recreated,
-        } = update;
+        let ConfigUpdate { mut config, mut settings, recreated_groups: recreated } = update;
         for field in changes_needing_restart(&self.config, &config) {
             tracing::warn!(field, "this change takes effect when the member restarts");
         }
@@ -44,8 +40,7 @@ impl Runner {
         config.name.clone_from(&self.config.name);
         config.tun_device.clone_from(&self.config.tun_device);
         let is_pod = self.kernel.desired_rules().firewall.is_pod;
-        self.data_path
-            .set_multicast_replication(config.multicast_replication(is_pod));
+        self.data_path.set_multicast_replication(config.multicast_replication(is_pod));
         let changed = self.member.reconfigure(
             settings,
             config.failure_mode,
@@ -86,12 +81,7 @@ impl Runner {
         self.kernel.update_rules(|rules| {
             rules.firewall.ike_ports = self.ike.ports();
             if let Some(ports) = &mut rules.firewall.restrict_mark_to_ports {
-                *ports = self
-                    .config
-                    .key_servers()
-                    .iter()
-                    .map(|it| it.port())
-                    .collect();
+                *ports = self.config.key_servers().iter().map(|it| it.port()).collect();
             }
         }) || has_new_policies
     }

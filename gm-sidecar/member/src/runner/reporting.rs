@@ -30,12 +30,7 @@ fn is_guard_counter(counter: &str) -> bool {
 fn to_blocked_flow(flow: &DroppedPackets) -> Option<BlockedFlow> {
     let closed = [Reason::ClosedOutbound, Reason::ClosedInbound].map(Reason::label);
     let peer = flow.peer.filter(|_| closed.contains(&flow.reason))?;
-    Some(BlockedFlow::new(
-        flow.direction,
-        peer,
-        flow.protocol,
-        flow.port,
-    ))
+    Some(BlockedFlow::new(flow.direction, peer, flow.protocol, flow.port))
 }
 
 impl Runner {

@@ -194,11 +194,7 @@ pub async fn run(
     }
     let key_servers = config.key_servers();
     let mut ike = IkeSockets::bind(config.ike.port, config.network.mark, &key_servers)?;
-    if config
-        .groups
-        .iter()
-        .any(|group| !group.key_server_names.is_empty())
-    {
+    if config.groups.iter().any(|group| !group.key_server_names.is_empty()) {
         // Bind the IKE sockets for both IP versions now. Key server hostnames are resolved later,
         // after the process has lost the capability to bind privileged ports.
         ike.ensure_bound(&[(Ipv4Addr::UNSPECIFIED, 0).into()])?;
@@ -245,10 +241,7 @@ pub async fn run(
     let router =
         runtime::observability::router(health.clone(), registry).merge(options.extra_routes);
     let default = SocketAddr::from(([127, 0, 0, 1], crds::pod::METRICS_PORT));
-    let listen = config
-        .metrics
-        .as_ref()
-        .map_or(default, |metrics| metrics.listen);
+    let listen = config.metrics.as_ref().map_or(default, |metrics| metrics.listen);
     match serve_metrics(listen, router, &shutdown).await {
         // Continue without metrics if the default port is unavailable. Another member on this host
         // may be using that port.
@@ -296,15 +289,7 @@ pub async fn run(
         runner.take_over(predecessor).await;
     }
     let mut reconciler = runner.start_reconciler(routes).await?;
-    runner
-        .run_event_loop(
-            &mut reconciler,
-            unknown_spis,
-            queue,
-            inputs.updates,
-            shutdown,
-        )
-        .await?;
+    runner.run_event_loop(&mut reconciler, unknown_spis, queue, inputs.updates, shutdown).await?;
     match options.successor.and_then(|mut it| it.try_recv().ok()) {
         Some(successor) => {
             if !handover::supports_redirect(&successor) {
@@ -316,10 +301,7 @@ pub async fn run(
                 data_path: runner.data_path,
             }))
         }
-        None => runner
-            .shutdown(reconciler, options.remove_firewall)
-            .await
-            .map(|()| None),
+        None => runner.shutdown(reconciler, options.remove_firewall).await.map(|()| None),
     }
 }
 
@@ -330,16 +312,10 @@ impl Runner {
         &mut self,
         inherited: Option<RoutingIdsInUse>,
     ) -> Result<ReconcilerHandle, KernelError> {
-        self.feed.start(
-            &self.config,
-            self.kernel.clone(),
-            self.health.clone(),
-            &self.data_path,
-        );
+        self.feed.start(&self.config, self.kernel.clone(), self.health.clone(), &self.data_path);
         self.configure_rules();
         let (plan, rekey_groups) = (self.prepare_policy(), self.join_rekey_groups());
-        self.kernel
-            .update_rules(|it| (it.plan, it.firewall.rekey_groups) = (plan, rekey_groups));
+        self.kernel.update_rules(|it| (it.plan, it.firewall.rekey_groups) = (plan, rekey_groups));
         let reconciler = self.kernel.start(ReconcilerOptions {
             network: self.config.network.clone(),
             tun_index: self.data_path.tun_index(),
@@ -378,11 +354,7 @@ async fn serve_metrics(
         let text = format!("metrics.listen: {listen}: {error}");
         RunError::Endpoint(io::Error::new(error.kind(), text))
     })?;
-    tokio::spawn(runtime::observability::serve_router(
-        listener,
-        router,
-        shutdown.clone(),
-    ));
+    tokio::spawn(runtime::observability::serve_router(listener, router, shutdown.clone()));
     Ok(())
 }
 
@@ -411,9 +383,7 @@ async fn start_data_path(
         None => datapath::start(settings),
     }
     .map_err(RunError::DataPath)?;
-    network
-        .limit_gso_size(data_path.tun_index(), gso_limit)
-        .await;
+    network.limit_gso_size(data_path.tun_index(), gso_limit).await;
     Ok(data_path)
 }
 

@@ -23,16 +23,10 @@ pub(crate) fn protect(networks: &[IpNet]) -> TrafficPlan {
     let ranges = networks.iter().map(|it| AddressRange::from_network(*it));
     let entries = ranges.map(|range| KernelPolicyEntry {
         origin: RuleOrigin::Group(GROUP),
-        treatment: FlowAction::Protect {
-            outbound: true,
-            inbound: true,
-        },
+        treatment: FlowAction::Protect { outbound: true, inbound: true },
         selector: Selector::from_address_ranges(range, range),
     });
-    TrafficPlan {
-        entries: entries.collect(),
-        ..TrafficPlan::default()
-    }
+    TrafficPlan { entries: entries.collect(), ..TrafficPlan::default() }
 }
 
 pub(crate) fn between_members() -> TrafficPlan {

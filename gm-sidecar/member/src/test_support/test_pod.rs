@@ -76,10 +76,7 @@ pub(crate) fn socket() -> UdpSocket {
 
 fn settings() -> SubscriptionSettings {
     SubscriptionSettings {
-        groups: vec![SubscribedGroup {
-            group_id: GROUP,
-            name: "shop/wan".to_owned(),
-        }],
+        groups: vec![SubscribedGroup { group_id: GROUP, name: "shop/wan".to_owned() }],
         addresses: vec![address(OWN), address("fd01::9")],
         ..SubscriptionSettings::default()
     }
@@ -94,11 +91,7 @@ pub(crate) fn udp_packet(from: (&str, u16), to: (&str, u16), payload: &[u8]) -> 
     packet.extend([from.0, to.0].map(octets).as_flattened());
     let sum = checksum::finish(checksum::sum(&packet));
     packet[10..12].copy_from_slice(&sum);
-    packet.extend(
-        [from.1, to.1, length, 0]
-            .map(u16::to_be_bytes)
-            .as_flattened(),
-    );
+    packet.extend([from.1, to.1, length, 0].map(u16::to_be_bytes).as_flattened());
     [&packet, payload].concat()
 }
 
@@ -106,17 +99,8 @@ impl TestPod {
     /// Starts a pod that encrypts to `members`. Moves this thread into the pod's namespace.
     pub(crate) fn start(members: &[&str]) -> Self {
         let [own, far] = [(); 2].map(|()| Namespace::new());
-        ip(&format!(
-            "link add far up type veth peer eth0 netns {}",
-            own.path()
-        ));
-        for address in [
-            "10.1.0.1/24",
-            "10.1.0.2/24",
-            "10.1.0.3/24",
-            "fd01::1/64",
-            "10.96.0.7/32",
-        ] {
+        ip(&format!("link add far up type veth peer eth0 netns {}", own.path()));
+        for address in ["10.1.0.1/24", "10.1.0.2/24", "10.1.0.3/24", "fd01::1/64", "10.96.0.7/32"] {
             ip(&format!("address add {address} dev far"));
         }
         own.enter();
@@ -152,9 +136,7 @@ impl TestPod {
     /// Leaves the kernel state without an owner, as a crash does.
     pub(crate) fn stop(&mut self) {
         if let Some(reconciler) = self.reconciler.take() {
-            self.runtime
-                .block_on(reconciler.stop(false))
-                .expect("stopped");
+            self.runtime.block_on(reconciler.stop(false)).expect("stopped");
         }
     }
 
@@ -162,11 +144,7 @@ impl TestPod {
     pub(crate) fn roll_back_and_upgrade(&mut self, in_between: impl FnOnce()) {
         let reconciler = self.reconciler.take().expect("it runs");
         reconciler.stop_redirecting();
-        self.inherited = Some(
-            self.runtime
-                .block_on(reconciler.stop(true))
-                .expect("stopped"),
-        );
+        self.inherited = Some(self.runtime.block_on(reconciler.stop(true)).expect("stopped"));
         in_between();
         self.restart(|_| ());
     }
@@ -175,10 +153,8 @@ impl TestPod {
     pub(crate) fn restart(&mut self, change: impl FnOnce(&mut FeedState)) {
         self.stop();
         change(&mut self.items);
-        let mut rules = Rules::new(
-            firewall(),
-            TrafficPlan::for_unregistered_member(true, Vec::new()),
-        );
+        let mut rules =
+            Rules::new(firewall(), TrafficPlan::for_unregistered_member(true, Vec::new()));
         rules.firewall.operator = Some(([10, 96, 0, 9], 9443).into());
         rules.firewall.is_pod = true;
         (self.feed, self.kernel) = (Feed::default(), Kernel::new(rules.into()));
@@ -186,15 +162,9 @@ impl TestPod {
             announcements: self.announcements.clone(),
             ..settings()
         }));
-        self.feed
-            .handle_response(GROUP, Response::Snapshot(self.items.clone()));
+        self.feed.handle_response(GROUP, Response::Snapshot(self.items.clone()));
         let config = Config::parse(CONFIG, Path::new("gm.yaml")).expect("a configuration");
-        self.feed.start(
-            &config,
-            self.kernel.clone(),
-            self.health.clone(),
-            &self.data_path,
-        );
+        self.feed.start(&config, self.kernel.clone(), self.health.clone(), &self.data_path);
         let started = self.kernel.start(ReconcilerOptions {
             network: Default::default(),
             tun_index: self.data_path.tun_index(),
@@ -216,19 +186,13 @@ impl TestPod {
     }
 
     pub(crate) fn deny_outsiders(&self) {
-        self.feed.set_settings(Some(SubscriptionSettings {
-            denies_outsiders: true,
-            ..settings()
-        }));
+        self.feed.set_settings(Some(SubscriptionSettings { denies_outsiders: true, ..settings() }));
         self.flush();
     }
 
     pub(crate) fn set_announcements(&mut self, announcements: Option<AnnouncementSettings>) {
         self.announcements.clone_from(&announcements);
-        self.feed.set_settings(Some(SubscriptionSettings {
-            announcements,
-            ..settings()
-        }));
+        self.feed.set_settings(Some(SubscriptionSettings { announcements, ..settings() }));
         self.flush();
     }
 
@@ -238,10 +202,7 @@ impl TestPod {
             addresses: settings().addresses.into_iter().map(Into::into).collect(),
             ..Default::default()
         };
-        self.feed.set_settings(Some(SubscriptionSettings {
-            host: Some(host),
-            ..settings()
-        }));
+        self.feed.set_settings(Some(SubscriptionSettings { host: Some(host), ..settings() }));
         self.flush();
     }
 
@@ -259,8 +220,7 @@ impl TestPod {
         let old = self.items.clone();
         change(&mut self.items);
         assert!(
-            self.feed
-                .handle_response(GROUP, Response::Update(Update::diff(&old, &self.items)))
+            self.feed.handle_response(GROUP, Response::Update(Update::diff(&old, &self.items)))
         );
         self.flush();
     }
@@ -276,10 +236,7 @@ impl TestPod {
             frontends: [Frontend::new(protocol, frontend.map(address), 53)].into(),
             endpoints: endpoints.into_iter().map(Into::into).collect(),
         };
-        self.change(|it| {
-            it.ports
-                .extend([(format!("{protocol:?} {frontend:?}"), port)])
-        });
+        self.change(|it| it.ports.extend([(format!("{protocol:?} {frontend:?}"), port)]));
     }
 
     /// Writes a packet to the TUN device, as if it had been decrypted.

@@ -38,16 +38,10 @@ impl Capture {
             "tcpdump -Z root -i eth0 -n -U --immediate-mode -s 0 -B 16384 -w {}",
             file.display()
         );
-        let mut child = host
-            .command(&line)
-            .stderr(Stdio::piped())
-            .spawn()
-            .expect("tcpdump runs");
+        let mut child = host.command(&line).stderr(Stdio::piped()).spawn().expect("tcpdump runs");
         let stderr = BufReader::new(child.stderr.take().expect("piped"));
-        let listening = stderr
-            .lines()
-            .map_while(Result::ok)
-            .any(|line| line.contains("listening on"));
+        let listening =
+            stderr.lines().map_while(Result::ok).any(|line| line.contains("listening on"));
         assert!(listening, "tcpdump listens");
         let marker_socket = host.in_netns(|| {
             let socket = socket2::Socket::new(socket2::Domain::IPV4, socket2::Type::DGRAM, None)
@@ -56,24 +50,16 @@ impl Capture {
             socket.set_broadcast(true).expect("enable broadcast");
             UdpSocket::from(socket)
         });
-        Self {
-            child,
-            file,
-            marker_socket,
-            _directory: directory,
-        }
+        Self { child, file, marker_socket, _directory: directory }
     }
 
     /// Waits until all sent packets have been captured, then stops tcpdump and returns the frames.
     pub(crate) fn stop(mut self) -> Vec<Frame> {
         wait_until("the capture to be complete", || {
-            self.marker_socket
-                .send_to(END_MARKER, BROADCAST_ADDRESS)
-                .expect("sent");
+            self.marker_socket.send_to(END_MARKER, BROADCAST_ADDRESS).expect("sent");
             let bytes = std::fs::read(&self.file).expect("the capture");
             let end = &bytes[bytes.len().saturating_sub(4096)..];
-            end.windows(END_MARKER.len())
-                .any(|window| window == END_MARKER)
+            end.windows(END_MARKER.len()).any(|window| window == END_MARKER)
         });
         let pid = Pid::from_raw(i32::try_from(self.child.id()).expect("a process number"));
         kill(pid, Signal::SIGTERM).expect("signal tcpdump");
@@ -166,10 +152,7 @@ impl Frame {
 /// Asserts that `frames` contain only ESP and link control traffic, and that `secret` is not
 /// visible.
 pub(crate) fn assert_only_esp(frames: &[Frame], secret: &[u8]) {
-    assert!(
-        frames.iter().any(|frame| frame.esp().is_some()),
-        "the capture saw the traffic"
-    );
+    assert!(frames.iter().any(|frame| frame.esp().is_some()), "the capture saw the traffic");
     for frame in frames {
         let (offset, protocol) = frame.transport();
         assert!(

@@ -51,10 +51,8 @@ fn ipv4_and_ipv6_traffic_is_udp_encapsulated_esp() {
 #[test]
 #[ignore = "needs root"]
 fn raw_esp_carries_ipv4_and_ipv6() {
-    let pair = start_pair(PairOptions {
-        encapsulation: Encapsulation::Raw,
-        ..PairOptions::default()
-    });
+    let pair =
+        start_pair(PairOptions { encapsulation: Encapsulation::Raw, ..PairOptions::default() });
     let capture = Capture::start(&pair.left);
     ping(&pair.left, pair.right.v4, 56);
     ping(&pair.right, pair.left.v6, 56);
@@ -70,9 +68,7 @@ fn raw_esp_carries_ipv4_and_ipv6() {
         assert!(outer.contains(&direction), "{direction:?}");
     }
     assert!(
-        outer
-            .iter()
-            .all(|found| [(left, right, 50), (right, left, 50)].contains(found)),
+        outer.iter().all(|found| [(left, right, 50), (right, left, 50)].contains(found)),
         "{outer:?}"
     );
 }
@@ -84,10 +80,7 @@ fn preserves_dscp_and_ecn_in_outer_and_inner_header() {
     // DSCP Expedited Forwarding with ECT(0).
     const CLASS: u8 = 0xb8 | 0b10;
     for encapsulation in [Encapsulation::Udp, Encapsulation::Raw] {
-        let pair = start_pair(PairOptions {
-            encapsulation,
-            ..PairOptions::default()
-        });
+        let pair = start_pair(PairOptions { encapsulation, ..PairOptions::default() });
         let capture = Capture::start(&pair.left);
         for address in [pair.right.v4, pair.right.v6] {
             ping_with_class(&pair.left, address, CLASS);
@@ -125,28 +118,16 @@ fn rejects_replayed_packet() {
     let capture = Capture::start(&pair.left);
     echo_udp(&pair.left, &pair.right, pair.right.v4, 100, 5);
     replay_first_packet(&pair, &capture.stop());
-    wait_until("the packet to be refused", || {
-        pair.right.drops(DropReason::Replayed) == 1
-    });
+    wait_until("the packet to be refused", || pair.right.drops(DropReason::Replayed) == 1);
     let offenders: Vec<_> = pair
         .right
         .handle
         .replayed_packet_senders()
         .iter()
-        .map(|offender| {
-            (
-                offender.group_id,
-                offender.source,
-                offender.sender_id,
-                offender.reason,
-            )
-        })
+        .map(|offender| (offender.group_id, offender.source, offender.sender_id, offender.reason))
         .collect();
     let sender = Some(SenderId(1));
-    assert_eq!(
-        offenders,
-        [(77, pair.left.v4, sender, InboundDropReason::Replayed)]
-    );
+    assert_eq!(offenders, [(77, pair.left.v4, sender, InboundDropReason::Replayed)]);
 }
 
 // GET VPN row 135
@@ -155,10 +136,7 @@ fn rejects_replayed_packet() {
 fn drops_and_counts_replay_outside_time_window() {
     let pair = start_pair(PairOptions {
         // Disable the per-sender window, which would also detect the replay.
-        anti_replay: AntiReplaySettings {
-            time_window: Some(pair::TIMEOUT),
-            sender_window: false,
-        },
+        anti_replay: AntiReplaySettings { time_window: Some(pair::TIMEOUT), sender_window: false },
         ..PairOptions::default()
     });
     let capture = Capture::start(&pair.left);
@@ -171,17 +149,12 @@ fn drops_and_counts_replay_outside_time_window() {
         time.expect("a pseudotime").milliseconds += 61_000;
     });
     replay_first_packet(&pair, &frames);
-    wait_until("the packet to be counted", || {
-        pair.right.drops(DropReason::OutsideTimeWindow) == 1
-    });
+    wait_until("the packet to be counted", || pair.right.drops(DropReason::OutsideTimeWindow) == 1);
 }
 
 /// Replays the first captured ESP packet from the left host, bypassing its data path.
 fn replay_first_packet(pair: &pair::Pair, frames: &[capture::Frame]) {
-    let esp = frames
-        .iter()
-        .find_map(|frame| frame.esp())
-        .expect("a packet");
+    let esp = frames.iter().find_map(|frame| frame.esp()).expect("a packet");
     let target: SocketAddr = (pair.right.v4, 4500).into();
     pair.left.in_netns(|| {
         let socket = socket2::Socket::new(socket2::Domain::IPV4, socket2::Type::DGRAM, None)
@@ -199,36 +172,21 @@ fn drops_and_counts_outbound_packets_without_sa() {
     let capture = Capture::start(&pair.left);
     pair.left.in_netns(|| {
         let socket = UdpSocket::bind((pair.left.v4, 0)).expect("a socket");
-        socket
-            .send_to(SECRET, (pair.right.v4, 9))
-            .expect("taken by the TUN");
+        socket.send_to(SECRET, (pair.right.v4, 9)).expect("taken by the TUN");
     });
-    wait_until("the drop", || {
-        pair.left.drops(DropReason::NoSecurityAssociation) == 1
-    });
-    assert!(
-        capture
-            .stop()
-            .iter()
-            .all(|frame| frame.esp().is_none() && !frame.contains(SECRET))
-    );
+    wait_until("the drop", || pair.left.drops(DropReason::NoSecurityAssociation) == 1);
+    assert!(capture.stop().iter().all(|frame| frame.esp().is_none() && !frame.contains(SECRET)));
 }
 
 #[test]
 #[ignore = "needs root"]
 fn an_unknown_spi_is_reported_once_a_second_at_most() {
     let pair = start_pair(PairOptions::default());
-    let mut events = pair
-        .right
-        .handle
-        .take_unknown_spi_receiver()
-        .expect("not taken yet");
+    let mut events = pair.right.handle.take_unknown_spi_receiver().expect("not taken yet");
     pair.right.clear_data_plane();
     let start = Instant::now();
     send_one_way_datagrams(&pair);
-    wait_until("the drops", || {
-        pair.right.drops(DropReason::UnknownSpi) >= 20
-    });
+    wait_until("the drops", || pair.right.drops(DropReason::UnknownSpi) >= 20);
     let seconds = start.elapsed().as_secs();
     let event = events.try_recv().expect("a report");
     assert_eq!((event.spi.0, event.source), (pair::SPI_V4, pair.left.v4));
@@ -241,9 +199,7 @@ fn send_one_way_datagrams(pair: &pair::Pair) {
     pair.left.in_netns(|| {
         let socket = UdpSocket::bind((pair.left.v4, 0)).expect("a socket");
         for _ in 0..20 {
-            socket
-                .send_to(SECRET, (pair.right.v4, 9))
-                .expect("taken by the TUN");
+            socket.send_to(SECRET, (pair.right.v4, 9)).expect("taken by the TUN");
         }
     });
 }
@@ -271,9 +227,7 @@ fn a_multicast_packet_is_encrypted_once_and_arrives() {
     let capture = Capture::start(&pair.left);
     traffic::send_multicast(&pair.left, &pair.right);
     assert_only_esp(&capture.stop(), SECRET);
-    wait_until("the count", || {
-        pair.left.handle.counters().totals.sent_packets == 1
-    });
+    wait_until("the count", || pair.left.handle.counters().totals.sent_packets == 1);
     assert_eq!(pair.right.all_drops(), []);
 }
 

@@ -85,9 +85,7 @@ pub(crate) fn start_pair(options: PairOptions) -> Pair {
     let (left, right) = (namespaces.0.clone(), namespaces.1.clone());
     ip(&format!("netns add {left}"));
     ip(&format!("netns add {right}"));
-    ip(&format!(
-        "link add eth0 netns {left} type veth peer name eth0 netns {right}"
-    ));
+    ip(&format!("link add eth0 netns {left} type veth peer name eth0 netns {right}"));
     let pair = Pair {
         left: start_host(&left, 1, 2, options),
         right: start_host(&right, 2, 1, options),
@@ -108,10 +106,7 @@ pub(crate) fn start_pair(options: PairOptions) -> Pair {
 
 fn start_host(namespace: &str, own: u32, peer: u32, options: PairOptions) -> TestHost {
     for setting in ["all", "default", "eth0"] {
-        run_in_netns(
-            namespace,
-            &format!("sysctl -qw net.ipv4.conf.{setting}.rp_filter=0"),
-        );
+        run_in_netns(namespace, &format!("sysctl -qw net.ipv4.conf.{setting}.rp_filter=0"));
     }
     for arguments in [
         "link set lo up".to_owned(),
@@ -164,9 +159,8 @@ impl Pair {
 
     fn plane(&self, sender: u32) -> DataPlane {
         let queues = u32::from(self.options.queues.count());
-        let sender_ids: Vec<SenderId> = (sender * queues..(sender + 1) * queues)
-            .map(SenderId)
-            .collect();
+        let sender_ids: Vec<SenderId> =
+            (sender * queues..(sender + 1) * queues).map(SenderId).collect();
         let sa = |spi, family| {
             Arc::new(SecurityAssociation {
                 spi: Spi(spi),
@@ -211,10 +205,7 @@ impl Pair {
                     rule(members, v4([239, 0, 0, 0], [239, 255, 255, 255])),
                     rule(members_v6, members_v6),
                 ],
-                pseudotime: Some(Pseudotime {
-                    at: self.started,
-                    milliseconds: 1_000_000,
-                }),
+                pseudotime: Some(Pseudotime { at: self.started, milliseconds: 1_000_000 }),
             }],
             associations: vec![sa(SPI_V4, Family::V4), sa(SPI_V6, Family::V6)],
             ..DataPlane::default()
@@ -241,17 +232,13 @@ impl TestHost {
 
     /// Removes all SAs and rules from this host.
     pub(crate) fn clear_data_plane(&self) {
-        self.handle
-            .install(DataPlane::default())
-            .expect("an empty data plane is valid");
+        self.handle.install(DataPlane::default()).expect("an empty data plane is valid");
     }
 
     /// Builds a command that runs in this host's network namespace.
     pub(crate) fn command(&self, line: &str) -> Command {
         let mut command = Command::new("ip");
-        command
-            .args(["netns", "exec", &self.namespace])
-            .args(line.split_whitespace());
+        command.args(["netns", "exec", &self.namespace]).args(line.split_whitespace());
         command
     }
 
@@ -277,10 +264,7 @@ fn in_netns<T: Send>(namespace: &str, work: impl FnOnce() -> T + Send) -> T {
 }
 
 pub(crate) fn ip(line: &str) {
-    let status = Command::new("ip")
-        .args(line.split_whitespace())
-        .status()
-        .expect("ip runs");
+    let status = Command::new("ip").args(line.split_whitespace()).status().expect("ip runs");
     assert!(status.success(), "ip {line}");
 }
 

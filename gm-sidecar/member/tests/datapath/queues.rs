@@ -34,9 +34,8 @@ fn queues_share_the_flows_and_keep_each_in_order() {
             socket.set_read_timeout(Some(TIMEOUT)).expect("a time-out");
             socket
         };
-        let flows: Vec<(UdpSocket, UdpSocket)> = (0..FLOWS)
-            .map(|_| (bind(&pair.left), bind(&pair.right)))
-            .collect();
+        let flows: Vec<(UdpSocket, UdpSocket)> =
+            (0..FLOWS).map(|_| (bind(&pair.left), bind(&pair.right))).collect();
         for number in 0..DATAGRAMS {
             for (from, to) in &flows {
                 let to = to.local_addr().expect("bound");
@@ -58,20 +57,11 @@ fn queues_share_the_flows_and_keep_each_in_order() {
             let received: u64 = right.iter().map(|it| it.received_packets).sum();
             sent >= all && received >= all
         });
-        let sent: Vec<u64> = queue_totals(&pair.left)
-            .iter()
-            .map(|it| it.sent_packets)
-            .collect();
+        let sent: Vec<u64> = queue_totals(&pair.left).iter().map(|it| it.sent_packets).collect();
         let received = queue_totals(&pair.right);
         let received: Vec<u64> = received.iter().map(|it| it.received_packets).collect();
-        assert_eq!(
-            sent, received,
-            "each queue's packets arrive on the matching queue"
-        );
-        assert!(
-            sent.iter().filter(|&&packets| packets > 0).count() > 1,
-            "{sent:?}"
-        );
+        assert_eq!(sent, received, "each queue's packets arrive on the matching queue");
+        assert!(sent.iter().filter(|&&packets| packets > 0).count() > 1, "{sent:?}");
         assert_eq!(pair.right.all_drops(), []);
     }
 }
@@ -82,9 +72,7 @@ fn multicast_and_tcp_work_with_multiple_queues() {
     for encapsulation in [Encapsulation::Udp, Encapsulation::Raw] {
         let pair = four_queues(encapsulation);
         traffic::send_multicast(&pair.left, &pair.right);
-        wait_until("the count", || {
-            pair.right.handle.counters().totals.received_packets == 1
-        });
+        wait_until("the count", || pair.right.handle.counters().totals.received_packets == 1);
         traffic::transfer_tcp(&pair.left, &pair.right, pair.right.v4, 8 << 20);
         traffic::transfer_tcp(&pair.right, &pair.left, pair.left.v4, 8 << 20);
         for host in [&pair.left, &pair.right] {

@@ -11,13 +11,7 @@ use super::pair::{TIMEOUT, TestHost};
 pub(crate) const SECRET: &[u8] = b"the quick brown fox is confidential";
 
 fn pattern(length: usize) -> Vec<u8> {
-    SECRET
-        .iter()
-        .copied()
-        .chain(0..=250)
-        .cycle()
-        .take(length)
-        .collect()
+    SECRET.iter().copied().chain(0..=250).cycle().take(length).collect()
 }
 
 /// Sends three pings with a payload of the given size and asserts that `ping` succeeds.
@@ -49,24 +43,18 @@ pub(crate) fn transfer_tcp(from: &TestHost, to: &TestHost, address: IpAddr, byte
     let target = listener.local_addr().expect("bound");
     // The read timeout also applies to `accept`, so the test cannot hang if the client never
     // connects.
-    socket2::SockRef::from(&listener)
-        .set_read_timeout(Some(TIMEOUT))
-        .expect("a time-out");
+    socket2::SockRef::from(&listener).set_read_timeout(Some(TIMEOUT)).expect("a time-out");
     std::thread::scope(|scope| {
         let received = scope.spawn(|| {
             let (mut stream, _) = listener.accept().expect("a connection");
             stream.set_read_timeout(Some(TIMEOUT)).expect("a time-out");
             let mut received = Vec::new();
-            stream
-                .read_to_end(&mut received)
-                .expect("read before the timeout");
+            stream.read_to_end(&mut received).expect("read before the timeout");
             received
         });
         let mut stream = from.in_netns(|| connect(target));
         stream.set_write_timeout(Some(TIMEOUT)).expect("a time-out");
-        stream
-            .write_all(&pattern(bytes))
-            .expect("write before the timeout");
+        stream.write_all(&pattern(bytes)).expect("write before the timeout");
         drop(stream);
         assert!(
             received.join().expect("no panic") == pattern(bytes),
@@ -101,13 +89,8 @@ pub(crate) fn echo_udp(
 ) {
     let server = to.in_netns(|| UdpSocket::bind((address, 0)).expect("a socket"));
     let target = server.local_addr().expect("bound");
-    let any: SocketAddr = if address.is_ipv4() {
-        "0.0.0.0:0"
-    } else {
-        "[::]:0"
-    }
-    .parse()
-    .expect("an address");
+    let any: SocketAddr =
+        if address.is_ipv4() { "0.0.0.0:0" } else { "[::]:0" }.parse().expect("an address");
     let client = from.in_netns(|| UdpSocket::bind(any).expect("a socket"));
     for socket in [&server, &client] {
         socket.set_read_timeout(Some(TIMEOUT)).expect("a time-out");
@@ -118,16 +101,10 @@ pub(crate) fn echo_udp(
     for _ in 0..count {
         client.send(&sent).expect("send");
         let (length, source) = server.recv_from(&mut buffer).expect("in time");
-        assert!(
-            buffer[..length] == sent,
-            "received datagram differs from sent datagram"
-        );
+        assert!(buffer[..length] == sent, "received datagram differs from sent datagram");
         server.send_to(&buffer[..length], source).expect("send");
         let length = client.recv(&mut buffer).expect("in time");
-        assert!(
-            buffer[..length] == sent,
-            "echoed datagram differs from sent datagram"
-        );
+        assert!(buffer[..length] == sent, "echoed datagram differs from sent datagram");
     }
 }
 
@@ -147,18 +124,14 @@ pub(crate) fn send_multicast(from: &TestHost, to: &TestHost) {
         }
         UdpSocket::from(socket)
     });
-    receiver
-        .set_read_timeout(Some(TIMEOUT))
-        .expect("a time-out");
+    receiver.set_read_timeout(Some(TIMEOUT)).expect("a time-out");
     from.in_netns(|| {
         // Bind to the wildcard address. With a specific address, multicast would leave through that
         // address's interface regardless of the routes.
         let socket = UdpSocket::bind((Ipv4Addr::UNSPECIFIED, 0)).expect("a socket");
         socket.set_multicast_ttl_v4(4).expect("a hop limit");
         socket.set_multicast_loop_v4(false).expect("no loop");
-        socket
-            .send_to(SECRET, (group, 7007))
-            .expect("taken by the TUN");
+        socket.send_to(SECRET, (group, 7007)).expect("taken by the TUN");
     });
     let mut buffer = [0; 100];
     let (length, source) = receiver.recv_from(&mut buffer).expect("in time");

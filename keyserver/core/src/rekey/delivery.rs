@@ -108,10 +108,7 @@ impl RekeyDelivery {
     /// Returns the number of acknowledgements received for a rekey. Returns `None` unless the rekey
     /// is currently being delivered.
     pub fn acknowledged_count(&self, number: u64) -> Option<u32> {
-        self.rekeys
-            .iter()
-            .find(|rekey| rekey.number == number)
-            .map(|rekey| rekey.acknowledged)
+        self.rekeys.iter().find(|rekey| rekey.number == number).map(|rekey| rekey.acknowledged)
     }
 
     /// Records a member's acknowledgement of a rekey. Returns `false` for a duplicate or unexpected
@@ -186,9 +183,7 @@ impl RekeyDelivery {
                 // rekeys, or another key server has already delivered it.
                 None => self.rekeys[index].abandon(),
             };
-            removed
-                .into_iter()
-                .for_each(|id| self.unblock_next_rekey(index, id));
+            removed.into_iter().for_each(|id| self.unblock_next_rekey(index, id));
         }
         let mut finished = Vec::new();
         self.rekeys.retain_mut(|rekey| {
@@ -238,9 +233,7 @@ impl RekeyDelivery {
             DeliveryMode::Unicast(queue) => queue,
         };
         removed.extend(
-            queue
-                .pending_ids_if_queue_is_short()
-                .filter(|id| group.members.get(*id).is_none()),
+            queue.pending_ids_if_queue_is_short().filter(|id| group.members.get(*id).is_none()),
         );
         removed.iter().for_each(|id| _ = queue.remove(*id));
         let attempts = u32::from(policy.retransmit_attempts) + 1;
@@ -292,10 +285,7 @@ impl RekeyDelivery {
     fn next_transmission_time(&self, now: Instant) -> Option<Instant> {
         // Compute when the next batch of unicast rekeys may start. Overdue transmissions wait until
         // then.
-        let next_batch = self
-            .batch_started_at
-            .map_or(now, |began| began + BATCH_INTERVAL)
-            .max(now);
+        let next_batch = self.batch_started_at.map_or(now, |began| began + BATCH_INTERVAL).max(now);
         let due_time = |rekey: &PendingRekey| match &rekey.mode {
             DeliveryMode::Multicast { due, .. } => Some(*due),
             DeliveryMode::Unicast(queue) => queue.next_transmission_time(now, next_batch),
@@ -311,10 +301,7 @@ impl PendingRekey {
 
     /// Cancels the delivery and returns the registration IDs that were still pending.
     fn abandon(&mut self) -> Vec<u64> {
-        match std::mem::replace(
-            &mut self.mode,
-            DeliveryMode::Unicast(RecipientQueue::default()),
-        ) {
+        match std::mem::replace(&mut self.mode, DeliveryMode::Unicast(RecipientQueue::default())) {
             DeliveryMode::Unicast(mut queue) => queue.drain().collect(),
             DeliveryMode::Multicast { .. } => Vec::new(),
         }

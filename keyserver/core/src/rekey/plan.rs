@@ -125,21 +125,14 @@ impl RekeyPlanner<'_> {
                 _ => &group.policy,
             },
             time: self.time,
-            spis: Box::new(
-                self.state
-                    .spi_allocator()
-                    .peek_next_spis()
-                    .map(|(spi, _)| spi),
-            ),
+            spis: Box::new(self.state.spi_allocator().peek_next_spis().map(|(spi, _)| spi)),
             entropy,
             rekey: self.build_empty_rekey(group, rekey_reason_for(change)),
         };
         if !draft.apply_change(change)? {
             return Ok(None);
         }
-        let RekeyDraft {
-            mut rekey, entropy, ..
-        } = draft;
+        let RekeyDraft { mut rekey, entropy, .. } = draft;
         let associations = group.security_associations_after_rekey(&rekey);
         if let Some(current_sa) = &group.rekey_sa {
             let reset = matches!(change, KeyChange::Reset { .. }).then_some(RESET_MESSAGE_ID);
@@ -349,12 +342,7 @@ impl RekeyDraft<'_> {
         // An earlier forced re-registration may still be in progress. Its deadline is the
         // activation time of the keys that it created. Do not activate the new keys before that
         // deadline.
-        let first_activation = self
-            .group
-            .associations
-            .keys()
-            .map(|key| key.activates)
-            .min();
+        let first_activation = self.group.associations.keys().map(|key| key.activates).min();
         let pending_ms = first_activation.map_or(0, |at| at.millis_since(self.time));
         // Skip the activation delay for an empty group, because no member uses the old keys.
         if pending_ms == 0 && self.group.members.count_members_in_epoch(self.group.epoch) == 0 {
@@ -407,12 +395,7 @@ impl RekeyDraft<'_> {
     fn add_new_associations(&mut self) -> Result<(), PlanError> {
         let mut highest = self.group.associations.highest_sa_number();
         for association in &self.policy.security_associations {
-            if self
-                .group
-                .associations
-                .find_compatible_sa(association)
-                .is_none()
-            {
+            if self.group.associations.find_compatible_sa(association).is_none() {
                 highest = highest.checked_add(1).ok_or(PlanError::NumbersExhausted)?;
                 self.rekey.new_associations.push(NewSecurityAssociation {
                     number: highest,
@@ -454,9 +437,7 @@ impl RekeyDraft<'_> {
 /// An eviction shortens it, except in a group with GDOI routers, which may switch keys late.
 fn deactivation_delay_ms(policy: &GroupPolicy, reason: RekeyReason) -> u32 {
     if reason == RekeyReason::EvictionTrafficKeys && policy.registration.gdoi.is_none() {
-        let limit = policy
-            .activation_delay_ms
-            .saturating_add(EVICTION_KEY_OVERLAP_MS);
+        let limit = policy.activation_delay_ms.saturating_add(EVICTION_KEY_OVERLAP_MS);
         return policy.deactivation_delay_ms.min(limit);
     }
     policy.deactivation_delay_ms
@@ -476,12 +457,7 @@ fn plan_lkh_member_removal(
 ) -> Result<Option<TreeChange>, PlanError> {
     let mut count = departed.len();
     loop {
-        let leaves: Vec<u32> = departed
-            .iter()
-            .take(count)
-            .chain(required)
-            .copied()
-            .collect();
+        let leaves: Vec<u32> = departed.iter().take(count).chain(required).copied().collect();
         if leaves.is_empty() {
             return Ok(None);
         }

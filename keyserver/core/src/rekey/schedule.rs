@@ -61,12 +61,7 @@ pub fn next_task(group: &Group, time: LogTime) -> Option<(LogTime, RekeyTask)> {
     if group.eviction_pending {
         return Some((now, RekeyTask::EvictionTrafficKeys));
     }
-    let chains = || {
-        group
-            .associations
-            .required_key_chains()
-            .map(|slot| slot.chain)
-    };
+    let chains = || group.associations.required_key_chains().map(|slot| slot.chain);
     // Postpone signing key rotation if all traffic keys have expired. Its rekey would list no
     // traffic key, and members reject such a rekey.
     let keys_expired = || {
@@ -83,12 +78,8 @@ pub fn next_task(group: &Group, time: LogTime) -> Option<(LogTime, RekeyTask)> {
     if chains().any(|chain| needs_volume_rekey(group, chain, time)) {
         return Some((now, RekeyTask::TrafficKeyVolume));
     }
-    let traffic = chains().map(|chain| {
-        (
-            next_key_due_time(&group.policy, chain),
-            RekeyTask::TrafficKeys,
-        )
-    });
+    let traffic =
+        chains().map(|chain| (next_key_due_time(&group.policy, chain), RekeyTask::TrafficKeys));
     let due = kek_due_time(group, rekey_sa);
     let all = traffic.chain([(due, RekeyTask::KeyEncryptionKey)]);
     all.chain(signing_key).min_by_key(|(due, _)| *due)
@@ -136,21 +127,17 @@ fn rekey_lead_time_ms(group: &GroupPolicy) -> u64 {
 /// Returns the time at which an SA needs another traffic key. If `prestaged_keys` is nonzero, a key
 /// is due once the number of future keys drops below that value.
 pub(super) fn next_key_due_time(group: &GroupPolicy, chain: Option<&KeyChain>) -> LogTime {
-    let live: Vec<_> = chain
-        .into_iter()
-        .flat_map(KeyChain::keys)
-        .filter(|key| key.retired.is_none())
-        .collect();
+    let live: Vec<_> =
+        chain.into_iter().flat_map(KeyChain::keys).filter(|key| key.retired.is_none()).collect();
     let Some(last) = live.last() else {
         return LogTime::ZERO;
     };
     let prestaged = usize::from(group.prestaged_keys);
     match prestaged.checked_sub(1) {
         None => next_key_activation_time(group, last.ends).minus_millis(rekey_lead_time_ms(group)),
-        Some(_) => live
-            .len()
-            .checked_sub(prestaged)
-            .map_or(LogTime::ZERO, |index| live[index].activates),
+        Some(_) => {
+            live.len().checked_sub(prestaged).map_or(LogTime::ZERO, |index| live[index].activates)
+        }
     }
 }
 
@@ -159,8 +146,7 @@ fn kek_due_time(group: &Group, sa: &RekeySa) -> LogTime {
         return LogTime::ZERO;
     }
     let lifetime_ms = sa.ends.millis_since(sa.began);
-    let lead_ms = u64::from(group.policy.rekey.lead_time_seconds)
-        .saturating_mul(1_000)
-        .min(lifetime_ms / 2);
+    let lead_ms =
+        u64::from(group.policy.rekey.lead_time_seconds).saturating_mul(1_000).min(lifetime_ms / 2);
     sa.ends.minus_millis(lead_ms)
 }

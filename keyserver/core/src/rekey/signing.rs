@@ -17,9 +17,7 @@ const fn to_wire_signature_algorithm(algorithm: SignatureAlgorithm) -> WireAlgor
 
 /// Returns the DER AlgorithmIdentifier for signatures with `algorithm`.
 pub fn algorithm_identifier(algorithm: SignatureAlgorithm) -> Vec<u8> {
-    to_wire_signature_algorithm(algorithm)
-        .algorithm_identifier()
-        .to_vec()
+    to_wire_signature_algorithm(algorithm).algorithm_identifier().to_vec()
 }
 
 /// Loads a group's signing key. Fails with [`PlanError::SigningKey`] if the key does not match its
@@ -34,9 +32,7 @@ pub fn derive_public_key(
     private_key: &SecretBytes,
     algorithm: SignatureAlgorithm,
 ) -> Result<Vec<u8>, PlanError> {
-    Ok(parse_private_key(private_key, algorithm)?
-        .public_key_spki()
-        .to_vec())
+    Ok(parse_private_key(private_key, algorithm)?.public_key_spki().to_vec())
 }
 
 fn parse_private_key(

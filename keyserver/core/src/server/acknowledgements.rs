@@ -72,8 +72,7 @@ impl KeyServer {
                     .is_some_and(|kek| acknowledgement.verify(&kek))
             });
             let member = authentic.then(|| find_ack_sender(group, &identity, remote))??;
-            sent.has_recipient(member)
-                .then_some((*group_id, sent.number, member.registration_id))
+            sent.has_recipient(member).then_some((*group_id, sent.number, member.registration_id))
         });
         if let Some((group_id, number, registration_id)) = found {
             self.record_acknowledgement(now, group_id, number, registration_id);
@@ -93,9 +92,7 @@ impl KeyServer {
         if !delivery.is_some_and(|it| it.handle_acknowledgement(now, number, registration_id)) {
             return;
         }
-        self.registrations
-            .acknowledged_at
-            .insert(registration_id, self.clock.unix_ms_at(now));
+        self.registrations.acknowledged_at.insert(registration_id, self.clock.unix_ms_at(now));
         let sent = self.find_sent_rekey(group_id, number);
         self.audit.push_back(AuditEvent::Acknowledged {
             group: self.group_name(group_id),

@@ -194,10 +194,8 @@ impl AdminRequests {
     /// Completes the admin request whose Raft command has just been applied. `key` identifies the
     /// command. Not used for rekey commands.
     pub(super) fn handle_command_applied(&mut self, key: &CommandKey, outcome: &Outcome) {
-        let Some((&ticket, _)) = self
-            .pending
-            .iter()
-            .find(|(_, pending_key)| **pending_key == Some(*key))
+        let Some((&ticket, _)) =
+            self.pending.iter().find(|(_, pending_key)| **pending_key == Some(*key))
         else {
             return;
         };
@@ -246,11 +244,7 @@ impl KeyServer {
                 let (group_id, _) = self.find_group(&group)?;
                 self.propose_admin_action(now, Action::DeleteGroup { group_id }, entropy)
             }
-            AdminRequest::Rekey {
-                group,
-                replace,
-                key_encryption_key,
-            } => {
+            AdminRequest::Rekey { group, replace, key_encryption_key } => {
                 let (group_id, state) = self.find_group(&group)?;
                 if state.rekey_sa.is_none() {
                     return Err(AdminError::NoKeys(group));
@@ -275,18 +269,11 @@ impl KeyServer {
                 let others = Vec::new();
                 self.queue_admin_key_change(group_id, KeyChange::Evict { identity, others })
             }
-            AdminRequest::EvictTogether {
-                group,
-                member,
-                others,
-            } => {
+            AdminRequest::EvictTogether { group, member, others } => {
                 let (group_id, state) = self.find_group(&group)?;
                 let find = |member: String| match state.members.find_by_name(&member) {
                     Some(found) => Ok(found.identity.clone()),
-                    None => Err(AdminError::MemberNotFound {
-                        group: group.clone(),
-                        member,
-                    }),
+                    None => Err(AdminError::MemberNotFound { group: group.clone(), member }),
                 };
                 let identity = find(member)?;
                 let others = others.into_iter().map(find).collect::<Result<_, _>>()?;
@@ -301,19 +288,11 @@ impl KeyServer {
                     .ok_or(AdminError::NotEvicted { group, member })?;
                 self.propose_admin_action(now, Action::Admit { group_id, identity }, entropy)
             }
-            AdminRequest::Departed {
-                group,
-                registration_ids,
-            } => {
+            AdminRequest::Departed { group, registration_ids } => {
                 let (group_id, _) = self.find_group(&group)?;
                 self.remove_departed_members(now, group_id, &registration_ids, entropy)
             }
-            AdminRequest::ImportSigningKey {
-                group,
-                label,
-                private_key,
-                overwrite,
-            } => {
+            AdminRequest::ImportSigningKey { group, label, private_key, overwrite } => {
                 let (_, state) = self.find_group(&group)?;
                 let action =
                     build_set_signing_key_action(&state.policy, label, private_key, overwrite)?;
@@ -389,9 +368,7 @@ impl KeyServer {
     }
 
     fn find_group(&self, name: &str) -> Result<(u32, &Group), AdminError> {
-        self.state
-            .group_by_name(name)
-            .ok_or_else(|| AdminError::GroupNotFound(name.to_owned()))
+        self.state.group_by_name(name).ok_or_else(|| AdminError::GroupNotFound(name.to_owned()))
     }
 }
 

@@ -39,11 +39,8 @@ fn derive_gdoi_limits(admission: &AdmissionSettings) -> gdoi::responder::Limits 
 /// Returns the admission settings for registrations whose group is not known yet.
 fn merge_admission_settings(state: &State) -> AdmissionSettings {
     let default_policy = RegistrationPolicy::default();
-    let mut policies: Vec<&RegistrationPolicy> = state
-        .groups()
-        .values()
-        .map(|group| &group.policy.registration)
-        .collect();
+    let mut policies: Vec<&RegistrationPolicy> =
+        state.groups().values().map(|group| &group.policy.registration).collect();
     if policies.is_empty() {
         // Use the default policy if there are no groups. A member can then authenticate and learn
         // that its group does not exist.

@@ -47,10 +47,7 @@ struct PendingRekey {
 
 impl CertificateExpiries {
     pub(super) fn new(enforced: bool) -> Self {
-        Self {
-            ignored: !enforced,
-            ..Self::default()
-        }
+        Self { ignored: !enforced, ..Self::default() }
     }
 
     /// Returns the time of the next check for expired member certificates.
@@ -87,10 +84,8 @@ impl CertificateExpiries {
         let Some(pending) = self.pending_rekeys.get_mut(&rekey.group_id) else {
             return;
         };
-        pending.kek_replaced |= matches!(
-            rekey.reason,
-            RekeyReason::KeyEncryptionKey | RekeyReason::Epoch
-        );
+        pending.kek_replaced |=
+            matches!(rekey.reason, RekeyReason::KeyEncryptionKey | RekeyReason::Epoch);
         if pending.kek_replaced
             && matches!(rekey.reason, RekeyReason::Replaced | RekeyReason::Epoch)
         {
@@ -104,10 +99,7 @@ impl CertificateExpiries {
         register: &RegisterParams,
         registration_id: u64,
     ) {
-        let expiry_ms = register
-            .other_names
-            .iter()
-            .find_map(|it| it.certificate_expiry_ms());
+        let expiry_ms = register.other_names.iter().find_map(|it| it.certificate_expiry_ms());
         if let Some(expiry_ms) = expiry_ms
             && !self.ignored
             && *role == Role::Primary
@@ -121,21 +113,12 @@ impl CertificateExpiries {
 impl KeyServer {
     /// Proposes the removal of members whose certificate has expired. Runs on the primary.
     pub(super) fn remove_expired_members(&mut self, now: Instant, entropy: &mut dyn Entropy) {
-        if self
-            .certificate_expiries
-            .next_check(now, &self.clock)
-            .is_none_or(|due| due > now)
-        {
+        if self.certificate_expiries.next_check(now, &self.clock).is_none_or(|due| due > now) {
             return;
         }
-        let cutoff_ms = self
-            .clock
-            .unix_ms_at(now)
-            .saturating_sub(CERTIFICATE_EXPIRY_GRACE_MS);
+        let cutoff_ms = self.clock.unix_ms_at(now).saturating_sub(CERTIFICATE_EXPIRY_GRACE_MS);
         let expiries = &mut self.certificate_expiries;
-        let unexpired = expiries
-            .upcoming
-            .split_off(&(cutoff_ms.saturating_add(1), 0, 0));
+        let unexpired = expiries.upcoming.split_off(&(cutoff_ms.saturating_add(1), 0, 0));
         let mut expired: BTreeMap<u32, Vec<u64>> = BTreeMap::new();
         for (_, group_id, registration_id) in std::mem::replace(&mut expiries.upcoming, unexpired) {
             let group = self.state.group(group_id);
@@ -168,28 +151,18 @@ impl KeyServer {
     /// Schedules a rekey if `command` removes members with expired certificates. Call this before the
     /// command is applied.
     pub(super) fn track_expired_member_removal(&mut self, command: &Command) {
-        let Action::RemoveMembers {
-            group_id,
-            registration_ids,
-        } = &command.action
-        else {
+        let Action::RemoveMembers { group_id, registration_ids } = &command.action else {
             return;
         };
-        let members = registration_ids
-            .iter()
-            .filter_map(|id| self.state.group(*group_id)?.members.get(*id));
-        let expired = Vec::from_iter(members.filter(|it| {
-            it.certificate_expiry_ms()
-                .is_some_and(|at| at <= command.unix_ms)
-        }));
+        let members =
+            registration_ids.iter().filter_map(|id| self.state.group(*group_id)?.members.get(*id));
+        let expired = Vec::from_iter(
+            members.filter(|it| it.certificate_expiry_ms().is_some_and(|at| at <= command.unix_ms)),
+        );
         if expired.is_empty() || self.certificate_expiries.ignored {
             return;
         }
-        let pending = self
-            .certificate_expiries
-            .pending_rekeys
-            .entry(*group_id)
-            .or_default();
+        let pending = self.certificate_expiries.pending_rekeys.entry(*group_id).or_default();
         pending.knows_gdoi_kek |= expired.iter().any(|it| it.may_know_gdoi_kek());
         pending.kek_replaced = false;
         if self.role == Role::Primary {

@@ -70,10 +70,7 @@ impl ServerClock {
     pub(super) fn handle_role_change(&mut self, now: Instant, role: &Role) {
         self.log.handle_primary_change();
         // The new primary's first command can arrive before the role update.
-        if self
-            .last_proposer
-            .as_ref()
-            .is_some_and(|it| follows(role, it))
+        if self.last_proposer.as_ref().is_some_and(|it| follows(role, it))
             && now < self.applied_at + TICK_COMMAND_INTERVAL
         {
             self.log.sync_to_primary(now);
@@ -113,8 +110,7 @@ impl ServerClock {
         // Commands of other secondaries may have old timestamps.
         let from_primary = follows(role, &command.proposer);
         let age_ms = self.unix_ms_at(now).checked_sub(command.unix_ms);
-        self.log
-            .update_from_command(now, time, from_primary, age_ms);
+        self.log.update_from_command(now, time, from_primary, age_ms);
         self.last_proposer = (!self.log.is_starting()).then(|| command.proposer.clone());
     }
 }

@@ -64,8 +64,7 @@ impl KeyServer {
         }
         self.applied_index = index;
         let (name, time) = (&self.endpoint.name, self.state.time());
-        self.clock
-            .handle_command(now, &self.role, name, command, time);
+        self.clock.handle_command(now, &self.role, name, command, time);
         let is_own = self.proposals.mark_applied(&command.key);
         if is_own {
             self.handle_locally_proposed_command(command, &outcome);
@@ -101,11 +100,7 @@ impl KeyServer {
             // before the command, so `apply_committed_command` runs them.
             Action::Tick | Action::Delivered { .. } => {}
             Action::Register(register) => {
-                if let Outcome::Registered {
-                    replaced,
-                    registration_id,
-                } = outcome
-                {
+                if let Outcome::Registered { replaced, registration_id } = outcome {
                     if first_apply {
                         let (time, rate_limiter) =
                             (self.state.time(), &mut self.registrations.rate_limiter);
@@ -136,10 +131,7 @@ impl KeyServer {
                 }
                 self.handle_key_change_outcome(rekey.group_id, &command.key, outcome);
             }
-            Action::RemoveMembers {
-                group_id,
-                registration_ids,
-            } => {
+            Action::RemoveMembers { group_id, registration_ids } => {
                 if first_apply {
                     let group = self.group_name(*group_id);
                     self.audit.push_back(AuditEvent::Removed {
@@ -170,7 +162,6 @@ impl KeyServer {
             }
             Action::PutGroup(_) | Action::Admit { .. } => {}
         }
-        self.admin_requests
-            .handle_command_applied(&command.key, outcome);
+        self.admin_requests.handle_command_applied(&command.key, outcome);
     }
 }

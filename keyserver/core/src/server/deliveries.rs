@@ -48,11 +48,7 @@ impl KeyServer {
         outcome: &Outcome,
         evicted: Vec<String>,
     ) {
-        let Outcome::Rekeyed {
-            number: Some(number),
-            ..
-        } = outcome
-        else {
+        let Outcome::Rekeyed { number: Some(number), .. } = outcome else {
             return;
         };
         let Some(group) = self.state.group(rekey.group_id) else {
@@ -82,10 +78,8 @@ impl KeyServer {
             // ignores the format that it does not use.
             let datagrams = &sent.message.datagrams;
             for it in rekey.excluded_members().chain(&expired) {
-                exclusion_notices.extend(
-                    self.endpoint
-                        .build_outgoing_datagrams(it.remote, it.local, datagrams),
-                );
+                exclusion_notices
+                    .extend(self.endpoint.build_outgoing_datagrams(it.remote, it.local, datagrams));
             }
         }
         let work = self.work.entry(rekey.group_id).or_default();
@@ -106,18 +100,14 @@ impl KeyServer {
             work.receipts = Receipts::after_election(group);
             for sent in group.sent.undelivered_rekeys() {
                 let index = self.applied_index;
-                work.awaiting_replication
-                    .push(now, sent.number, index, &group.policy, Vec::new());
+                work.awaiting_replication.push(now, sent.number, index, &group.policy, Vec::new());
             }
         }
     }
 
     /// Sends all rekey messages and retransmissions that are due.
     pub(super) fn deliver_rekeys(&mut self, now: Instant, entropy: &mut dyn Entropy) {
-        let busy = self
-            .work
-            .iter()
-            .filter(|(_, work)| !work.is_delivery_idle());
+        let busy = self.work.iter().filter(|(_, work)| !work.is_delivery_idle());
         let groups: Vec<u32> = busy.map(|(group_id, _)| *group_id).collect();
         for group_id in groups {
             let Some(group) = self.state.group(group_id) else {
@@ -126,22 +116,16 @@ impl KeyServer {
             let Some(work) = self.work.get_mut(&group_id) else {
                 continue;
             };
-            while let Some(held) = work
-                .awaiting_replication
-                .pop_ready(now, self.replicated_index)
-            {
+            while let Some(held) = work.awaiting_replication.pop_ready(now, self.replicated_index) {
                 self.transmits.extend(held.exclusion_notices);
                 let sent = group.sent.get(held.number);
                 if let Some(sent) = sent.filter(|sent| !sent.delivered) {
                     work.delivery.start_delivery(now, sent, group);
                 }
             }
-            let finished = work
-                .delivery
-                .handle_timeout(now, group, &mut |recipient, sent| {
-                    self.transmits
-                        .extend(self.endpoint.build_rekey_datagrams(&recipient, sent));
-                });
+            let finished = work.delivery.handle_timeout(now, group, &mut |recipient, sent| {
+                self.transmits.extend(self.endpoint.build_rekey_datagrams(&recipient, sent));
+            });
             if !finished.is_empty() {
                 self.timers.set_deadline(group_id, Some(now));
             }
@@ -169,12 +153,7 @@ impl KeyServer {
     /// Call this before applying the action. Applying it removes the rekey from the state, unless
     /// it is the group's newest rekey.
     pub(super) fn find_finished_delivery(&self, action: &Action) -> Option<FinishedDelivery> {
-        let Action::Delivered {
-            group_id,
-            number,
-            silent: unacknowledged,
-        } = action
-        else {
+        let Action::Delivered { group_id, number, silent: unacknowledged } = action else {
             return None;
         };
         let sent = self.find_sent_rekey(*group_id, *number)?;
@@ -210,8 +189,7 @@ impl KeyServer {
         });
         if let Some(work) = self.work.get_mut(&group_id) {
             let is_idle = work.is_delivery_idle();
-            work.receipts
-                .handle_delivery(group, sent, unacknowledged, is_idle);
+            work.receipts.handle_delivery(group, sent, unacknowledged, is_idle);
         }
         if self.role != Role::Primary {
             return;

@@ -93,10 +93,8 @@ impl KeyServer {
             self.handle_push_acknowledgement(now, remote, message);
             return true;
         }
-        gdoi.responder
-            .set_unix_time(self.clock.unix_ms_at(now) / 1_000);
-        gdoi.responder
-            .handle_datagram(now, local, remote, datagram, entropy);
+        gdoi.responder.set_unix_time(self.clock.unix_ms_at(now) / 1_000);
+        gdoi.responder.handle_datagram(now, local, remote, datagram, entropy);
         self.handle_gdoi_events(now, entropy);
         true
     }
@@ -125,20 +123,17 @@ impl KeyServer {
                     let is_closed =
                         |handle: &RegistrationHandle| handle.association() == association;
                     gdoi.offered.retain(|handle, _| !is_closed(handle));
-                    let withdrawn = gdoi
-                        .accepted
-                        .extract_if(.., |_, (handle, _)| is_closed(handle));
+                    let withdrawn =
+                        gdoi.accepted.extract_if(.., |_, (handle, _)| is_closed(handle));
                     withdrawn.for_each(|(key, _)| self.proposals.withdraw(&key));
                 }
-                Event::Rejected {
-                    remote,
-                    identity,
-                    reason,
-                } => self.audit.push_back(AuditEvent::RejectedGdoi {
-                    remote,
-                    identity: identity.map(|identity| identity.to_string()),
-                    reason,
-                }),
+                Event::Rejected { remote, identity, reason } => {
+                    self.audit.push_back(AuditEvent::RejectedGdoi {
+                        remote,
+                        identity: identity.map(|identity| identity.to_string()),
+                        reason,
+                    })
+                }
             }
         }
     }
@@ -176,18 +171,9 @@ impl KeyServer {
         let Some(gdoi) = &mut self.gdoi else { return };
         // Record the policy offer only if it was sent. Sending fails if the member has abandoned
         // the exchange.
-        if gdoi
-            .responder
-            .send_policy(handle, payloads.policy, entropy)
-            .is_ok()
-        {
-            let offer = PolicyOffer {
-                group_id,
-                generation,
-                keys: payloads.keys,
-                identity,
-                request,
-            };
+        if gdoi.responder.send_policy(handle, payloads.policy, entropy).is_ok() {
+            let offer =
+                PolicyOffer { group_id, generation, keys: payloads.keys, identity, request };
             gdoi.offered.insert(handle, offer);
         }
     }
@@ -227,11 +213,7 @@ impl KeyServer {
             group_id: offer.group_id,
             identity: offer.identity.clone(),
             other_names,
-            sender_ids: if needs_sender_ids {
-                sender_ids.into()
-            } else {
-                0
-            },
+            sender_ids: if needs_sender_ids { sender_ids.into() } else { 0 },
             local: offer.request.local,
             remote: offer.request.remote,
             acknowledges: gdoi.is_some_and(|gdoi| gdoi.acknowledgements),
@@ -292,10 +274,7 @@ impl KeyServer {
             gdoi: true,
         };
         if let Some(gdoi) = &mut self.gdoi
-            && gdoi
-                .responder
-                .send_keys(handle, &offer.keys, last_sequence)
-                .is_ok()
+            && gdoi.responder.send_keys(handle, &offer.keys, last_sequence).is_ok()
         {
             self.audit.push_back(registered);
         }
@@ -322,9 +301,7 @@ impl KeyServer {
             _ => None,
         };
         if let Some(gdoi) = &mut self.gdoi {
-            let _stale = gdoi
-                .responder
-                .reject_registration(handle, notification, entropy);
+            let _stale = gdoi.responder.reject_registration(handle, notification, entropy);
         }
         self.audit.push_back(AuditEvent::RegistrationDenied {
             group: self.requested_group_name(&request.group),

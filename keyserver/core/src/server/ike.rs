@@ -85,13 +85,7 @@ impl KeyServer {
                     };
                     self.handle_registration(now, incoming, entropy);
                 }
-                Event::Left {
-                    ike_sa,
-                    identity,
-                    group,
-                    reason,
-                    remote,
-                } => {
+                Event::Left { ike_sa, identity, group, reason, remote } => {
                     let id = group.group_id();
                     self.audit.push_back(AuditEvent::Left {
                         group: id.map_or_else(String::new, |id| self.group_name(id)),
@@ -101,12 +95,9 @@ impl KeyServer {
                     });
                     self.handle_member_left(now, ike_sa, &identity, &group, entropy);
                 }
-                Event::Authenticated {
-                    identity, remote, ..
-                } => {
+                Event::Authenticated { identity, remote, .. } => {
                     let identity = identity.to_string();
-                    self.audit
-                        .push_back(AuditEvent::Authenticated { identity, remote });
+                    self.audit.push_back(AuditEvent::Authenticated { identity, remote });
                 }
                 // Ignore this event. This key server rekeys only with GSA_REKEY messages, never
                 // over a member's IKE SA.
@@ -115,17 +106,9 @@ impl KeyServer {
                     self.registrations.sessions.remove(&ike_sa);
                     self.degraded.handle_ike_sa_closed(ike_sa);
                 }
-                Event::Rejected {
-                    remote,
-                    identity,
-                    reason,
-                } => {
+                Event::Rejected { remote, identity, reason } => {
                     let identity = identity.map(|identity| identity.to_string());
-                    self.audit.push_back(AuditEvent::Rejected {
-                        remote,
-                        identity,
-                        reason,
-                    });
+                    self.audit.push_back(AuditEvent::Rejected { remote, identity, reason });
                 }
             }
         }
@@ -140,11 +123,7 @@ impl KeyServer {
         let (handle, request) = (incoming.handle, &*incoming.request);
         let certificate = request.certificate.as_ref();
         let identity = MemberIdentity::new(&request.identity, certificate.map(|it| it.subject()));
-        let peer = RegisteringPeer {
-            handle,
-            identity,
-            remote: request.remote,
-        };
+        let peer = RegisteringPeer { handle, identity, remote: request.remote };
         match self.propose_registration(now, &peer, request, entropy) {
             Ok(Some((key, group_id))) => {
                 let pending = PendingRegistration {
@@ -218,10 +197,7 @@ impl KeyServer {
         group: &Identification,
     ) -> Result<(u32, &Group), RejectionCause> {
         let group_id = group.group_id().ok_or(RejectionCause::NonNumericGroupId)?;
-        let group = self
-            .state
-            .group(group_id)
-            .ok_or(RejectionCause::GroupNotFound)?;
+        let group = self.state.group(group_id).ok_or(RejectionCause::GroupNotFound)?;
         if group.policy.is_closed() || self.lost_evictions.has_group(&group.policy.name) {
             return Err(RejectionCause::NoKeys);
         }
@@ -254,10 +230,7 @@ impl KeyServer {
             return self.complete_gdoi_registration(key, outcome, entropy);
         };
         let (peer, group_id) = (pending.peer, pending.group_id);
-        let (group, time) = (
-            self.group_name(group_id),
-            self.clock.timestamp(now, &self.role),
-        );
+        let (group, time) = (self.group_name(group_id), self.clock.timestamp(now, &self.role));
         let granted =
             registration::registration_id_from_outcome(outcome).and_then(|registration_id| {
                 let group = self.state.group(group_id);
@@ -316,9 +289,7 @@ impl KeyServer {
         entropy: &mut dyn Entropy,
     ) {
         let all = &mut self.registrations.uncommitted;
-        let rejected: Vec<_> = all
-            .extract_if(.., |_, pending| should_reject(pending))
-            .collect();
+        let rejected: Vec<_> = all.extract_if(.., |_, pending| should_reject(pending)).collect();
         for (key, pending) in rejected {
             self.proposals.withdraw(&key);
             let group = self.group_name(pending.group_id);

@@ -110,8 +110,7 @@ impl KeyServer {
     ) {
         for group_id in groups {
             self.start_next_rekey(now, *group_id, entropy);
-            self.timers
-                .set_deadline(*group_id, self.next_rekey_deadline(now, *group_id));
+            self.timers.set_deadline(*group_id, self.next_rekey_deadline(now, *group_id));
         }
     }
 
@@ -129,25 +128,16 @@ impl KeyServer {
         };
         let ahead = work.clock_skew.unwrap_or_default();
         let request = work.queued.pop_front_if(|_| group.can_start_key_change());
-        if request.is_none()
-            && self
-                .next_rekey_deadline(now, group_id)
-                .is_none_or(|due| due > now)
+        if request.is_none() && self.next_rekey_deadline(now, group_id).is_none_or(|due| due > now)
         {
             return;
         }
         let scheduled = self.next_key_change_time(now, group_id);
-        let change = match (
-            &request,
-            schedule::next_task(group, self.clock.log().time_at(now)),
-        ) {
+        let change = match (&request, schedule::next_task(group, self.clock.log().time_at(now))) {
             (Some(request), _) => request.change.clone(),
             (None, _) if scheduled.is_none_or(|due| due > now) => KeyChange::ResyncTime { ahead },
             (None, Some((_, RekeyTask::GenerateSigningKey))) => {
-                self.work
-                    .entry(group_id)
-                    .or_default()
-                    .signing_key_requested_at = Some(now);
+                self.work.entry(group_id).or_default().signing_key_requested_at = Some(now);
                 self.audit.push_back(AuditEvent::SigningKeyNeeded {
                     group_id,
                     group: group.policy.name.clone(),
@@ -193,10 +183,7 @@ impl KeyServer {
         request: Option<QueuedKeyChange>,
         entropy: &mut dyn Entropy,
     ) {
-        match self
-            .create_rekey_planner(now, group_id)
-            .build_rekey(change, entropy)
-        {
+        match self.create_rekey_planner(now, group_id).build_rekey(change, entropy) {
             Ok(Some(rekey)) => {
                 let key = self.propose_action(now, Action::Rekey(Box::new(rekey)), entropy);
                 self.work.entry(group_id).or_default().in_flight =
@@ -204,8 +191,7 @@ impl KeyServer {
             }
             Ok(None) => {
                 if let Some(ticket) = request.and_then(|request| request.ticket) {
-                    self.admin_requests
-                        .queue_response(ticket, Ok(AdminResponse::Done));
+                    self.admin_requests.queue_response(ticket, Ok(AdminResponse::Done));
                 }
             }
             Err(error) => {
@@ -215,10 +201,8 @@ impl KeyServer {
                     self.admin_requests
                         .queue_response(ticket, Err(AdminError::Plan(error.to_string())));
                 }
-                self.audit.push_back(AuditEvent::PlanFailed {
-                    group: self.group_name(group_id),
-                    error,
-                });
+                self.audit
+                    .push_back(AuditEvent::PlanFailed { group: self.group_name(group_id), error });
             }
         }
     }
@@ -228,20 +212,11 @@ impl KeyServer {
     /// committed.
     fn next_rekey_deadline(&self, now: Instant, group_id: u32) -> Option<Instant> {
         let scheduled = self.next_key_change_time(now, group_id)?;
-        let ready = self
-            .state
-            .group(group_id)
-            .is_some_and(Group::can_start_key_change);
-        Some(
-            match self
-                .work
-                .get(&group_id)
-                .filter(|it| ready && it.clock_skew.is_some())
-            {
-                Some(work) => scheduled.min(work.retry_at.unwrap_or(now).max(now)),
-                None => scheduled,
-            },
-        )
+        let ready = self.state.group(group_id).is_some_and(Group::can_start_key_change);
+        Some(match self.work.get(&group_id).filter(|it| ready && it.clock_skew.is_some()) {
+            Some(work) => scheduled.min(work.retry_at.unwrap_or(now).max(now)),
+            None => scheduled,
+        })
     }
 
     /// Returns the time of a group's next scheduled or queued key change. Ignores rekeys that only
@@ -299,8 +274,7 @@ impl KeyServer {
         let Some(work) = self.work.get_mut(&group_id) else {
             return;
         };
-        work.clock_skew
-            .take_if(|_| matches!(outcome, Outcome::Rekeyed { .. }));
+        work.clock_skew.take_if(|_| matches!(outcome, Outcome::Rekeyed { .. }));
         let in_flight = work.in_flight.take_if(|in_flight| in_flight.key == *key);
         let Some(request) = in_flight.and_then(|in_flight| in_flight.request) else {
             return;

@@ -60,8 +60,7 @@ impl Freshness {
     }
 
     pub(super) fn awaits_new_keys(&self, group_id: u32) -> bool {
-        self.reset()
-            .is_some_and(|it| !it.completed_groups.contains(&group_id))
+        self.reset().is_some_and(|it| !it.completed_groups.contains(&group_id))
     }
 }
 
@@ -161,15 +160,11 @@ impl KeyServer {
         entropy: &mut dyn Entropy,
     ) -> Option<Action> {
         let change = KeyChange::Reset { skip_spis };
-        match self
-            .create_rekey_planner(now, group_id)
-            .build_rekey(&change, entropy)
-        {
+        match self.create_rekey_planner(now, group_id).build_rekey(&change, entropy) {
             Ok(rekey) => rekey.map(|rekey| Action::Rekey(Box::new(rekey))),
             Err(error) => {
                 let group = self.group_name(group_id);
-                self.audit
-                    .push_back(AuditEvent::PlanFailed { group, error });
+                self.audit.push_back(AuditEvent::PlanFailed { group, error });
                 None
             }
         }
@@ -206,10 +201,7 @@ impl KeyServer {
 /// then reuse that ID.
 fn build_cancel_delivery_action(group_id: u32, group: &Group) -> Option<Action> {
     let sent = group.sent.undelivered_rekeys().next()?;
-    let addressed = group
-        .members
-        .iter()
-        .filter(|member| sent.has_recipient(member));
+    let addressed = group.members.iter().filter(|member| sent.has_recipient(member));
     Some(Action::Delivered {
         group_id,
         number: sent.number,

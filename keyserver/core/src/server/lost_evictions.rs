@@ -47,16 +47,10 @@ impl KeyServer {
     pub fn evictions(&self) -> Vec<Eviction> {
         let mut all = self.lost_evictions.pending.clone();
         for group in self.state.groups().values() {
-            all.extend(
-                group
-                    .members
-                    .evicted_identities()
-                    .iter()
-                    .map(|identity| Eviction {
-                        group: group.policy.name.clone(),
-                        identity: identity.clone(),
-                    }),
-            );
+            all.extend(group.members.evicted_identities().iter().map(|identity| Eviction {
+                group: group.policy.name.clone(),
+                identity: identity.clone(),
+            }));
         }
         all.sort();
         all.dedup();
@@ -88,10 +82,7 @@ impl KeyServer {
         lost.pending.retain(|eviction| {
             let group = self.state.group_by_name(&eviction.group);
             group.is_some_and(|(_, group)| {
-                !group
-                    .members
-                    .evicted_identities()
-                    .contains(&eviction.identity)
+                !group.members.evicted_identities().contains(&eviction.identity)
             })
         });
         let Some(Eviction { group, identity }) = lost.pending.first().cloned() else {
@@ -110,22 +101,14 @@ impl KeyServer {
         let name = identity.to_string();
         let others = Vec::new();
         let change = KeyChange::Evict { identity, others };
-        match self
-            .create_rekey_planner(now, group_id)
-            .build_rekey(&change, entropy)
-        {
+        match self.create_rekey_planner(now, group_id).build_rekey(&change, entropy) {
             Ok(None) => {}
             Ok(Some(rekey)) => {
                 let key = self.propose_action(now, Action::Rekey(Box::new(rekey)), entropy);
                 self.lost_evictions.in_flight = Some(key);
-                self.audit.push_back(AuditEvent::EvictionReapplied {
-                    group,
-                    identity: name,
-                });
+                self.audit.push_back(AuditEvent::EvictionReapplied { group, identity: name });
             }
-            Err(error) => self
-                .audit
-                .push_back(AuditEvent::PlanFailed { group, error }),
+            Err(error) => self.audit.push_back(AuditEvent::PlanFailed { group, error }),
         }
     }
 }

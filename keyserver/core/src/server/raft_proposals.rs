@@ -67,8 +67,7 @@ impl ProposalQueue {
 
     /// Stops proposing all commands whose action matches `predicate`.
     pub(super) fn withdraw_matching(&mut self, predicate: impl Fn(&Action) -> bool) {
-        self.pending
-            .retain(|_, pending| !predicate(&pending.command.action));
+        self.pending.retain(|_, pending| !predicate(&pending.command.action));
     }
 
     pub(super) fn contains(&self, key: &CommandKey) -> bool {
@@ -76,9 +75,7 @@ impl ProposalQueue {
     }
 
     pub(super) fn has_pending_heartbeat_command(&self) -> bool {
-        self.pending
-            .values()
-            .any(|pending| matches!(pending.command.action, Action::Tick))
+        self.pending.values().any(|pending| matches!(pending.command.action, Action::Tick))
     }
 
     pub(super) fn mark_failed(&mut self, now: Instant, key: &CommandKey) {
@@ -123,10 +120,7 @@ impl ProposalQueue {
                     pending.command.time = pending.command.time.max(time);
                 }
                 pending.submitted = true;
-                return Some(Proposal {
-                    key,
-                    command: pending.command.clone(),
-                });
+                return Some(Proposal { key, command: pending.command.clone() });
             }
         }
     }
@@ -215,10 +209,7 @@ impl KeyServer {
         registration_ids: Vec<u64>,
         entropy: &mut dyn Entropy,
     ) -> CommandKey {
-        let action = Action::RemoveMembers {
-            group_id,
-            registration_ids,
-        };
+        let action = Action::RemoveMembers { group_id, registration_ids };
         self.propose_action(now, action, entropy)
     }
 }
@@ -259,9 +250,6 @@ mod tests {
         proposals.push(now, command(1));
         let key = proposals.poll(None, |_| true).expect("proposed").key;
         proposals.mark_failed(now, &key);
-        assert_eq!(
-            proposals.poll_timeout(),
-            Some(now + FAILED_PROPOSAL_RETRY_DELAY)
-        );
+        assert_eq!(proposals.poll_timeout(), Some(now + FAILED_PROPOSAL_RETRY_DELAY));
     }
 }

@@ -106,48 +106,26 @@ mod tests {
 
     #[test]
     fn allows_burst_of_ten_then_one_every_five_seconds() {
-        let (mut limiter, start) = (
-            RegistrationRateLimiter::default(),
-            LogTime::from_millis(1_782_864_000_000),
-        );
+        let (mut limiter, start) =
+            (RegistrationRateLimiter::default(), LogTime::from_millis(1_782_864_000_000));
         let after = |milliseconds| start.plus_millis(milliseconds);
         assert_eq!(count_allowed(&mut limiter, start, 7, "m-1"), 10);
         assert_eq!(count_allowed(&mut limiter, after(4_999), 7, "m-1"), 0);
         assert_eq!(count_allowed(&mut limiter, after(5_000), 7, "m-1"), 1);
-        assert_eq!(
-            count_allowed(&mut limiter, after(5_000), 8, "m-1"),
-            10,
-            "another group"
-        );
-        assert_eq!(
-            count_allowed(&mut limiter, after(5_000), 7, "m-2"),
-            10,
-            "another member"
-        );
+        assert_eq!(count_allowed(&mut limiter, after(5_000), 8, "m-1"), 10, "another group");
+        assert_eq!(count_allowed(&mut limiter, after(5_000), 7, "m-2"), 10, "another member");
         assert_eq!(count_allowed(&mut limiter, after(600_000), 7, "m-1"), 10);
-        assert_eq!(
-            limiter.full_at.len(),
-            1,
-            "full buckets should have been removed"
-        );
+        assert_eq!(limiter.full_at.len(), 1, "full buckets should have been removed");
     }
 
     #[test]
     fn exceeding_burst_extends_the_wait() {
-        let (mut limiter, start) = (
-            RegistrationRateLimiter::default(),
-            LogTime::from_millis(1_000),
-        );
+        let (mut limiter, start) =
+            (RegistrationRateLimiter::default(), LogTime::from_millis(1_000));
         for _ in 0..20 {
             limiter.record_registration(start, 7, &member("m-1"));
         }
-        assert_eq!(
-            count_allowed(&mut limiter, start.plus_millis(54_999), 7, "m-1"),
-            0
-        );
-        assert_eq!(
-            count_allowed(&mut limiter, start.plus_millis(55_000), 7, "m-1"),
-            1
-        );
+        assert_eq!(count_allowed(&mut limiter, start.plus_millis(54_999), 7, "m-1"), 0);
+        assert_eq!(count_allowed(&mut limiter, start.plus_millis(55_000), 7, "m-1"), 1);
     }
 }

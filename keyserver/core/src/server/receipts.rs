@@ -56,35 +56,21 @@ impl Receipts {
         if !carries_traffic_keys(sent) || sent.transport != RekeyTransport::Unicast {
             return;
         }
-        let mute = group
-            .members
-            .iter()
-            .filter(|it| sent.has_recipient(it) && !it.acknowledges);
+        let mute = group.members.iter().filter(|it| sent.has_recipient(it) && !it.acknowledges);
         let mut missing = BTreeSet::from_iter(mute.map(|it| it.registration_id));
         // A member that is no longer registered gets everything if it registers again.
-        missing.extend(
-            unacknowledged
-                .iter()
-                .filter(|id| group.members.get(**id).is_some()),
-        );
+        missing.extend(unacknowledged.iter().filter(|id| group.members.get(**id).is_some()));
         if group.sent.last().is_some_and(|it| it.number == sent.number) {
             self.all_have_keys = is_idle && missing.is_empty();
         }
         // A rekey omits the list only if all members have it, so any acknowledgement proves it.
         if sent.number >= self.access_list_first_rekey {
-            missing.retain(|id| {
-                self.missing_access_list
-                    .as_ref()
-                    .is_none_or(|it| it.contains(id))
-            });
+            missing.retain(|id| self.missing_access_list.as_ref().is_none_or(|it| it.contains(id)));
             self.missing_access_list = Some(missing);
         }
     }
 }
 
 fn carries_traffic_keys(sent: &SentRekey) -> bool {
-    !matches!(
-        sent.reason,
-        RekeyReason::KeyEncryptionKey | RekeyReason::Eviction
-    )
+    !matches!(sent.reason, RekeyReason::KeyEncryptionKey | RekeyReason::Eviction)
 }

@@ -78,10 +78,7 @@ impl KeyServer {
     /// Call [`Self::update_replicated_index`] as soon as all other reachable key servers have this
     /// index.
     pub fn pending_replication_index(&self) -> Option<u64> {
-        let queued = self
-            .work
-            .values()
-            .flat_map(|work| &work.awaiting_replication.rekeys);
+        let queued = self.work.values().flat_map(|work| &work.awaiting_replication.rekeys);
         let indexes = queued.map(|queued| queued.index);
         indexes.filter(|index| *index > self.replicated_index).min()
     }

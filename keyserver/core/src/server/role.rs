@@ -33,18 +33,14 @@ impl KeyServer {
         // Drop pending heartbeat (`Tick`) commands, because their meaning depends on the Raft role.
         // The leader sends them to publish its time. A follower sends them to confirm that its
         // state is up to date.
-        self.proposals
-            .withdraw_matching(|action| matches!(action, Action::Tick));
+        self.proposals.withdraw_matching(|action| matches!(action, Action::Tick));
         self.timers.request_full_scan();
-        self.certificate_expiries
-            .handle_role_change(&self.role, &self.state);
-        self.audit
-            .extend(self.degraded.handle_role_change(now, &self.role));
+        self.certificate_expiries.handle_role_change(&self.role, &self.state);
+        self.audit.extend(self.degraded.handle_role_change(now, &self.role));
         self.clock.handle_role_change(now, &self.role);
         if was_primary {
             self.work.clear();
-            self.admin_requests
-                .fail_pending_requests(&AdminError::OutcomeUnknown);
+            self.admin_requests.fail_pending_requests(&AdminError::OutcomeUnknown);
             // This key server has lost its role as primary (Raft leader). Drop the pending commands
             // that require that role, and leave those decisions to the next primary. A command
             // retried after a long outage could apply an outdated rekey or delete a recreated

@@ -27,9 +27,7 @@ impl KeyServer {
     }
 
     pub fn policy(&self, name: &str) -> Option<&GroupPolicy> {
-        self.state
-            .group_by_name(name)
-            .map(|(_, group)| &group.policy)
+        self.state.group_by_name(name).map(|(_, group)| &group.policy)
     }
 
     /// Returns the status of the group called `name`.
@@ -63,26 +61,16 @@ impl KeyServer {
             rekeys: rekey_counts(group),
             members: u32::try_from(group.members.len()).unwrap_or(u32::MAX),
             sender_ids_used: group.sender_ids.allocated_count(),
-            sender_ids_capacity: group
-                .sender_ids
-                .unreserved_capacity(group.policy.sender_id_bits),
+            sender_ids_capacity: group.sender_ids.unreserved_capacity(group.policy.sender_id_bits),
             sender_ids_set_aside: self.degraded.sender_ids_left(group_id, group.epoch),
             members_without_quorum: u32::try_from(
-                self.degraded
-                    .count_members_registered_without_quorum(group_id),
+                self.degraded.count_members_registered_without_quorum(group_id),
             )
             .unwrap_or(u32::MAX),
             pseudotime_ms: group.pseudotime_ms(time),
             signing_key: group.signing_key.as_ref().map(build_signing_key_status),
-            next_signing_key: group
-                .next_signing_key
-                .as_ref()
-                .map(build_signing_key_status),
-            gdoi: group
-                .policy
-                .registration
-                .gdoi
-                .map(|_| build_gdoi_status(group)),
+            next_signing_key: group.next_signing_key.as_ref().map(build_signing_key_status),
+            gdoi: group.policy.registration.gdoi.map(|_| build_gdoi_status(group)),
         })
     }
 
@@ -118,14 +106,7 @@ impl KeyServer {
             identity: identity.to_string(),
             exact: identity.to_lossless_string(),
         };
-        Some(
-            group
-                .members
-                .evicted_identities()
-                .iter()
-                .map(identity)
-                .collect(),
-        )
+        Some(group.members.evicted_identities().iter().map(identity).collect())
     }
 
     /// Returns the fingerprint of each group's rekey signing key, keyed by group name.
@@ -156,22 +137,19 @@ impl KeyServer {
             std::iter::once(&group.policy.rekey.transport).chain(in_flight)
         });
         transports.find_map(|transport| match transport {
-            RekeyTransport::Multicast {
-                address,
-                hop_limit,
-                interface,
-                ..
-            } if *address == destination => Some((*hop_limit, interface.as_deref())),
+            RekeyTransport::Multicast { address, hop_limit, interface, .. }
+                if *address == destination =>
+            {
+                Some((*hop_limit, interface.as_deref()))
+            }
             _ => None,
         })
     }
 
     fn build_last_rekey_status(&self, group_id: u32, group: &Group) -> Option<LastRekeyStatus> {
         let sent = group.sent.last()?;
-        let acknowledged_so_far = self
-            .work
-            .get(&group_id)
-            .and_then(|work| work.delivery.acknowledged_count(sent.number));
+        let acknowledged_so_far =
+            self.work.get(&group_id).and_then(|work| work.delivery.acknowledged_count(sent.number));
         let acknowledged = match (sent.delivered, self.role == Role::Primary) {
             (true, _) => Some(sent.addressed.saturating_sub(sent.silent)),
             // Report zero acknowledgements while the rekey is still waiting for replication.
@@ -201,14 +179,9 @@ fn build_gdoi_status(group: &Group) -> GdoiStatus {
 /// Returns the shortest remaining lifetime among the group's active SAs, in milliseconds. An SA's
 /// lifetime lasts until its last traffic key expires.
 fn remaining_key_lifetime_ms(group: &Group, time: LogTime) -> Option<u64> {
-    let chains = group
-        .associations
-        .required_key_chains()
-        .filter_map(|slot| slot.chain);
+    let chains = group.associations.required_key_chains().filter_map(|slot| slot.chain);
     let last_expiry = |chain: &KeyChain| chain.keys().iter().map(TrafficKey::expires_at).max();
-    chains
-        .map(|chain| last_expiry(chain).map_or(0, |expiry| expiry.millis_since(time)))
-        .min()
+    chains.map(|chain| last_expiry(chain).map_or(0, |expiry| expiry.millis_since(time))).min()
 }
 
 fn member_activity(group: &Group, member: &Member) -> MemberActivity {
@@ -216,10 +189,7 @@ fn member_activity(group: &Group, member: &Member) -> MemberActivity {
     // unicast is itself still multicast. Check the last rekey's transport as well as the policy's.
     let last = group.sent.last().filter(|sent| sent.has_recipient(member));
     let ack_expected = last.is_none_or(|sent| sent.transport == RekeyTransport::Unicast);
-    match (
-        &group.policy.rekey.transport,
-        member.acknowledges && ack_expected,
-    ) {
+    match (&group.policy.rekey.transport, member.acknowledges && ack_expected) {
         (RekeyTransport::Unicast, true) if member.missed_rekeys == 0 => MemberActivity::Active,
         (RekeyTransport::Unicast, true) => MemberActivity::Silent,
         (RekeyTransport::Unicast, false) | (RekeyTransport::Multicast { .. }, _) => {

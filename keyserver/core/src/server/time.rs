@@ -53,8 +53,7 @@ impl KeyServer {
         if gap < CLOCK_SKEW_THRESHOLD {
             return;
         }
-        self.audit
-            .push_back(AuditEvent::Suspended { duration: gap });
+        self.audit.push_back(AuditEvent::Suspended { duration: gap });
         self.distrust_state(&self.role.clone());
         self.run_pending_work(now, entropy);
     }
@@ -91,15 +90,13 @@ impl KeyServer {
             if query.rekey_position().is_some()
                 && let Ok(response) = query.build_reregister_response()
             {
-                self.transmits
-                    .push_back(Transmit::ike(local, remote, response));
+                self.transmits.push_back(Transmit::ike(local, remote, response));
             }
             return true;
         };
         let pseudotime_ms = group.pseudotime_ms(time);
         if let Ok(time_response) = query.build_response(pseudotime_ms, &key) {
-            self.transmits
-                .push_back(Transmit::ike(local, remote, time_response));
+            self.transmits.push_back(Transmit::ike(local, remote, time_response));
         }
         let ahead = Duration::from_millis(query.estimate_ms.saturating_sub(pseudotime_ms));
         let last = group.sent.last();

@@ -38,10 +38,7 @@ impl GroupTimers {
     /// again.
     pub(super) fn take_due_groups(&mut self, now: Instant, state: &State) -> Vec<u32> {
         if self.next_full_scan.is_none_or(|scan_at| scan_at <= now) {
-            *self = Self {
-                next_full_scan: Some(now + TICK_COMMAND_INTERVAL),
-                ..Self::default()
-            };
+            *self = Self { next_full_scan: Some(now + TICK_COMMAND_INTERVAL), ..Self::default() };
             return state.groups().keys().copied().collect();
         }
         let mut groups = Vec::new();

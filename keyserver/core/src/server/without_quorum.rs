@@ -150,10 +150,8 @@ impl DegradedMode {
             return None;
         }
         self.rejected_at.clear();
-        let (before, members) = (
-            std::mem::replace(&mut self.quorum, Quorum::Present),
-            self.members.len(),
-        );
+        let (before, members) =
+            (std::mem::replace(&mut self.quorum, Quorum::Present), self.members.len());
         (before == Quorum::Lost).then_some(AuditEvent::QuorumRestored { members })
     }
 
@@ -183,11 +181,7 @@ impl DegradedMode {
             // Sender-IDs of the previous reservation, if it is still valid.
             _ => (previous.map_or(0..0, |block| block.remaining), true),
         };
-        let block = SenderIdBlock {
-            epoch,
-            remaining,
-            is_last,
-        };
+        let block = SenderIdBlock { epoch, remaining, is_last };
         self.blocks.insert(group_id, block);
     }
 
@@ -197,9 +191,7 @@ impl DegradedMode {
         self.blocks
             .get(&group_id)
             .filter(|block| block.epoch == epoch)
-            .map_or(0, |block| {
-                block.remaining.end.saturating_sub(block.remaining.start)
-            })
+            .map_or(0, |block| block.remaining.end.saturating_sub(block.remaining.start))
     }
 
     /// Returns the number of group members that registered without a quorum and have not
@@ -234,13 +226,10 @@ impl DegradedMode {
         identity: &MemberIdentity,
     ) -> Option<IkeSaHandle> {
         self.rejected_at.remove(&(group_id, identity.clone()));
-        let entry = self
-            .members
-            .entry(ike_sa)
-            .or_insert_with(|| DegradedRegistration {
-                identity: identity.clone(),
-                groups: BTreeSet::new(),
-            });
+        let entry = self.members.entry(ike_sa).or_insert_with(|| DegradedRegistration {
+            identity: identity.clone(),
+            groups: BTreeSet::new(),
+        });
         entry.groups.insert(group_id);
         let same_member = self.members.iter();
         let same_member = same_member.filter(|(_, entry)| entry.identity == *identity);
@@ -311,14 +300,9 @@ impl KeyServer {
     ) -> Result<(), RejectionCause> {
         let time = self.clock.timestamp(now, &self.role);
         let ike_sa = handle.ike_sa();
-        let is_retry = self
-            .degraded
-            .record_registration_attempt(now, group_id, identity);
+        let is_retry = self.degraded.record_registration_attempt(now, group_id, identity);
         let known = self.degraded.members.get(&ike_sa);
-        let group = self
-            .state
-            .group(group_id)
-            .ok_or(RejectionCause::GroupNotFound)?;
+        let group = self.state.group(group_id).ok_or(RejectionCause::GroupNotFound)?;
         // While there is no quorum, a member may register for each group only once on the same IKE
         // SA. To register again, it must look for a key server that has a quorum.
         if self.degraded.quorum != Quorum::Lost
@@ -337,17 +321,12 @@ impl KeyServer {
         let grant = registration::build_response_without_rekey_sa(group, sender_ids.clone(), time);
         let until = now + max_key_lifetime(&grant);
         let group = group.policy.name.clone();
-        self.registrations
-            .rate_limiter
-            .record_registration(time, group_id, identity);
+        self.registrations.rate_limiter.record_registration(time, group_id, identity);
         // Track the registration only if the response was sent. Sending fails if the member has
         // abandoned the exchange. The allocated Sender-IDs are not reused in that case.
         if self.responder.accept(now, handle, grant, entropy).is_ok() {
             self.responder.keep_ike_sa_open_until(ike_sa, until);
-            if let Some(oldest) = self
-                .degraded
-                .record_registration(ike_sa, group_id, identity)
-            {
+            if let Some(oldest) = self.degraded.record_registration(ike_sa, group_id, identity) {
                 self.responder.delete_ike_sa(now, oldest, entropy);
             }
             self.audit.push_back(AuditEvent::RegisteredWithoutQuorum {

@@ -342,11 +342,7 @@ pub struct ExcludedMember {
 
 impl From<&Member> for ExcludedMember {
     fn from(member: &Member) -> Self {
-        Self {
-            registration_id: member.registration_id,
-            local: member.local,
-            remote: member.remote,
-        }
+        Self { registration_id: member.registration_id, local: member.local, remote: member.remote }
     }
 }
 

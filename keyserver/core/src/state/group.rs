@@ -94,8 +94,7 @@ impl Group {
 
     /// Returns the group's pseudotime at `time`, in milliseconds.
     pub fn pseudotime_ms(&self, time: LogTime) -> u64 {
-        self.pseudotime_origin
-            .map_or(0, |origin| time.millis_since(origin))
+        self.pseudotime_origin.map_or(0, |origin| time.millis_since(origin))
     }
 
     /// Returns the public part of the next signing key, which is announced to members in advance.
@@ -116,9 +115,7 @@ impl Group {
     /// Returns the members whose registration is still valid. Skips members that have yet to
     /// re-register after a group-wide reset.
     pub fn members_with_valid_registration(&self) -> impl Iterator<Item = &Member> {
-        self.members
-            .iter()
-            .filter(|member| member.epoch == self.epoch)
+        self.members.iter().filter(|member| member.epoch == self.epoch)
     }
 
     /// Sets the policy of a group without keys.
@@ -126,11 +123,7 @@ impl Group {
         if self.rekey_sa.is_some() {
             // The group had no keys when this command was proposed, but it has keys now. Members
             // must learn of any further policy change, so the change requires a rekey.
-            return if self.policy == *policy {
-                Outcome::Done
-            } else {
-                Outcome::Superseded
-            };
+            return if self.policy == *policy { Outcome::Done } else { Outcome::Superseded };
         }
         if self.policy != *policy {
             self.policy = policy.clone();

@@ -27,20 +27,12 @@ struct StoredNode {
 impl StoredNode {
     fn from_node(node: &TreeNode) -> Self {
         let TreePosition { level, index } = node.position;
-        Self {
-            level,
-            index,
-            key_id: node.key_id,
-            key: SecretBytes::from(&node.key),
-        }
+        Self { level, index, key_id: node.key_id, key: SecretBytes::from(&node.key) }
     }
 
     fn to_node(&self) -> TreeNode {
         TreeNode {
-            position: TreePosition {
-                level: self.level,
-                index: self.index,
-            },
+            position: TreePosition { level: self.level, index: self.index },
             key_id: self.key_id,
             key: self.key.to_secret(),
         }
@@ -59,10 +51,7 @@ pub struct TreeUpdate {
 impl TreeUpdate {
     /// Returns the leaves that the update removes.
     pub fn removed_leaves(&self) -> impl Iterator<Item = u32> + '_ {
-        self.removed
-            .iter()
-            .filter(|(level, _)| *level == TREE_DEPTH)
-            .map(|(_, index)| *index)
+        self.removed.iter().filter(|(level, _)| *level == TREE_DEPTH).map(|(_, index)| *index)
     }
 
     /// Converts this key tree update to the `gikev2` crate's `TreeChange`.
@@ -109,14 +98,11 @@ impl GroupKeyTree {
 
     /// Clones the key tree by exporting and reimporting its nodes. Errors are not expected.
     pub fn try_clone_tree(&self) -> Result<KeyTree, KeyTreeError> {
-        let nodes = self
-            .tree
-            .export_nodes()
-            .map(|(position, key_id, key)| TreeNode {
-                position,
-                key_id,
-                key: key.clone_secret(),
-            });
+        let nodes = self.tree.export_nodes().map(|(position, key_id, key)| TreeNode {
+            position,
+            key_id,
+            key: key.clone_secret(),
+        });
         KeyTree::from_nodes(nodes, self.tree.next_key_id())
     }
 
@@ -126,10 +112,8 @@ impl GroupKeyTree {
         let leaf =
             (self.free_leaf_hint..MAX_LEAVES).find(|leaf| !self.tree.contains_leaf(*leaf))?;
         self.free_leaf_hint = leaf;
-        let change = self
-            .tree
-            .plan_member_join(leaf, &mut PregeneratedEntropy::new(entropy)?)
-            .ok()?;
+        let change =
+            self.tree.plan_member_join(leaf, &mut PregeneratedEntropy::new(entropy)?).ok()?;
         self.tree.apply(&change).ok()?;
         Some(leaf)
     }
@@ -148,11 +132,7 @@ impl GroupKeyTree {
             expected_next_key_id: key_id,
             next_key_id: key_id.checked_add(1)?,
             removed: vec![position],
-            created: vec![TreeNode {
-                position,
-                key_id,
-                key: gikev2::Secret::new(key),
-            }],
+            created: vec![TreeNode { position, key_id, key: gikev2::Secret::new(key) }],
         };
         self.tree.apply(&change).ok()
     }
@@ -168,9 +148,7 @@ impl GroupKeyTree {
 impl Clone for GroupKeyTree {
     fn clone(&self) -> Self {
         Self {
-            tree: self
-                .try_clone_tree()
-                .expect("an exported tree can be imported"),
+            tree: self.try_clone_tree().expect("an exported tree can be imported"),
             free_leaf_hint: self.free_leaf_hint,
         }
     }
@@ -178,11 +156,7 @@ impl Clone for GroupKeyTree {
 
 impl std::fmt::Debug for GroupKeyTree {
     fn fmt(&self, formatter: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        write!(
-            formatter,
-            "GroupKeyTree({} leaves)",
-            self.tree.occupied_leaves().count()
-        )
+        write!(formatter, "GroupKeyTree({} leaves)", self.tree.occupied_leaves().count())
     }
 }
 
@@ -213,10 +187,7 @@ impl<'de> Deserialize<'de> for GroupKeyTree {
     fn deserialize<D: Deserializer<'de>>(deserializer: D) -> Result<Self, D::Error> {
         let (next_key_id, nodes) = <(u32, Vec<StoredNode>)>::deserialize(deserializer)?;
         KeyTree::from_nodes(nodes.iter().map(StoredNode::to_node), next_key_id)
-            .map(|tree| Self {
-                tree,
-                free_leaf_hint: 0,
-            })
+            .map(|tree| Self { tree, free_leaf_hint: 0 })
             .map_err(serde::de::Error::custom)
     }
 }

@@ -48,17 +48,13 @@ impl Member {
     /// Returns the expiry time of the member's certificate in UNIX milliseconds. Returns `None` if
     /// the member has no certificate or was registered by an earlier key server release.
     pub fn certificate_expiry_ms(&self) -> Option<u64> {
-        self.other_names
-            .iter()
-            .find_map(MemberIdentity::certificate_expiry_ms)
+        self.other_names.iter().find_map(MemberIdentity::certificate_expiry_ms)
     }
 
     /// Returns whether the member registered over GDOI (RFC 6407) and therefore receives
     /// GROUPKEY-PUSH rekeys.
     pub fn uses_gdoi(&self) -> bool {
-        self.other_names
-            .iter()
-            .any(MemberIdentity::is_gdoi_member_marker)
+        self.other_names.iter().any(MemberIdentity::is_gdoi_member_marker)
     }
 
     /// Returns whether the member might know the key that encrypts GDOI rekeys (the GDOI KEK).
@@ -162,8 +158,7 @@ impl Membership {
         &'a self,
         identity: &'a MemberIdentity,
     ) -> impl Iterator<Item = &'a Member> {
-        self.iter()
-            .filter(|member| member.other_names.contains(identity))
+        self.iter().filter(|member| member.other_names.contains(identity))
     }
 
     /// Finds a member by identity or by hexadecimal registration ID, as given in an admin request.
@@ -184,8 +179,7 @@ impl Membership {
     }
 
     pub(super) fn insert(&mut self, member: Member) {
-        self.by_identity
-            .insert(member.identity.clone(), member.registration_id);
+        self.by_identity.insert(member.identity.clone(), member.registration_id);
         self.tally.add_member(&member);
         self.members.insert(member.registration_id, member);
     }

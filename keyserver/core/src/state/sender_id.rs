@@ -44,14 +44,9 @@ impl SenderIdAllocator {
     /// Returns `None` if too few IDs remain.
     pub(crate) fn allocate(&mut self, requested: u32, bits: u8) -> Option<Vec<u32>> {
         let count = u64::from(requested.min(MAX_SENDER_IDS_PER_REGISTRATION));
-        let end = self
-            .next
-            .checked_add(count)
-            .filter(|end| *end <= self.unreserved_capacity(bits))?;
-        let granted = (self.next..end)
-            .map(u32::try_from)
-            .collect::<Result<_, _>>()
-            .ok()?;
+        let end =
+            self.next.checked_add(count).filter(|end| *end <= self.unreserved_capacity(bits))?;
+        let granted = (self.next..end).map(u32::try_from).collect::<Result<_, _>>().ok()?;
         self.next = end;
         Some(granted)
     }
@@ -64,9 +59,7 @@ impl SenderIdAllocator {
             .set_aside
             .checked_add(count.into())
             .filter(|total| *total <= capacity / TOTAL_RESERVATION_LIMIT_DIVISOR)?;
-        let first = capacity
-            .checked_sub(reserved)
-            .filter(|first| *first >= self.next)?;
+        let first = capacity.checked_sub(reserved).filter(|first| *first >= self.next)?;
         self.set_aside = reserved;
         u32::try_from(first).ok()
     }
@@ -91,10 +84,7 @@ mod tests {
 
     #[test]
     fn allocation_does_not_overflow_at_32_bits() {
-        let mut ids = SenderIdAllocator {
-            next: (1 << 32) - 2,
-            set_aside: 0,
-        };
+        let mut ids = SenderIdAllocator { next: (1 << 32) - 2, set_aside: 0 };
         assert_eq!(ids.allocate(1_000, 32), None);
         assert_eq!(ids.allocate(2, 32), Some(vec![u32::MAX - 1, u32::MAX]));
         assert_eq!(ids.allocate(1, 32), None);
@@ -110,10 +100,7 @@ mod tests {
             assert_eq!(ids.allocate(1, 8), Some(vec![id]));
         }
         assert_eq!(ids.allocate(1, 8), None);
-        let mut nearly_full = SenderIdAllocator {
-            next: 250,
-            set_aside: 0,
-        };
+        let mut nearly_full = SenderIdAllocator { next: 250, set_aside: 0 };
         assert_eq!(nearly_full.reserve(7, 8), None);
         assert_eq!(nearly_full.reserve(6, 8), Some(250));
         assert_eq!(nearly_full.allocate(1, 8), None);

@@ -59,11 +59,7 @@ impl SentRekey {
     pub fn has_recipient(&self, member: &Member) -> bool {
         member.epoch == self.epoch
             && member.registration_id < self.before_registration
-            && self
-                .message
-                .datagrams_for_protocol(member.uses_gdoi())
-                .next()
-                .is_some()
+            && self.message.datagrams_for_protocol(member.uses_gdoi()).next().is_some()
     }
 }
 
@@ -108,10 +104,8 @@ impl SentRekeys {
         number: u64,
         unacknowledged: usize,
     ) -> Option<&SentRekey> {
-        let rekey = self
-            .rekeys
-            .iter_mut()
-            .find(|rekey| rekey.number == number && !rekey.delivered)?;
+        let rekey =
+            self.rekeys.iter_mut().find(|rekey| rekey.number == number && !rekey.delivered)?;
         rekey.delivered = true;
         rekey.silent = u32::try_from(unacknowledged).unwrap_or(u32::MAX);
         Some(rekey)
@@ -120,7 +114,6 @@ impl SentRekeys {
     /// Drops delivered rekeys. Keeps the latest rekey, because the group status reports it.
     pub(super) fn prune_delivered(&mut self) {
         let last = self.numbered;
-        self.rekeys
-            .retain(|rekey| !rekey.delivered || rekey.number == last);
+        self.rekeys.retain(|rekey| !rekey.delivered || rekey.number == last);
     }
 }

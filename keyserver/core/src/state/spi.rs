@@ -139,11 +139,7 @@ mod tests {
     fn spis_are_distinct_and_never_reserved() {
         let mut allocator = SpiAllocator::default();
         allocator.seed([7; 16]);
-        let spis: Vec<_> = allocator
-            .peek_next_spis()
-            .take(100_000)
-            .map(|(spi, _)| spi)
-            .collect();
+        let spis: Vec<_> = allocator.peek_next_spis().take(100_000).map(|(spi, _)| spi).collect();
         assert!(spis.iter().all(|spi| spi.0 >= 256));
         assert_eq!(spis.iter().collect::<BTreeSet<_>>().len(), spis.len());
     }
@@ -152,11 +148,7 @@ mod tests {
     fn only_the_next_spis_can_be_allocated() {
         let mut allocator = SpiAllocator::default();
         allocator.seed([1; 16]);
-        let spis: Vec<_> = allocator
-            .peek_next_spis()
-            .take(3)
-            .map(|(spi, _)| spi)
-            .collect();
+        let spis: Vec<_> = allocator.peek_next_spis().take(3).map(|(spi, _)| spi).collect();
         assert!(!allocator.allocate([spis[1]].into_iter()));
         assert!(allocator.allocate(spis[..2].iter().copied()));
         assert!(!allocator.allocate(spis[..1].iter().copied()));

@@ -34,8 +34,7 @@ impl TrafficKey {
     /// Returns the time at which receivers remove the key. This is the expiry time, unless the key
     /// is deleted earlier.
     pub fn expires_at(&self) -> LogTime {
-        self.retired
-            .map_or(self.ends, |retired| retired.min(self.ends))
+        self.retired.map_or(self.ends, |retired| retired.min(self.ends))
     }
 }
 
@@ -54,18 +53,13 @@ impl KeyChain {
 
     /// Returns the key that senders use at `time`, which is the newest active key.
     pub fn active_key(&self, time: LogTime) -> Option<&TrafficKey> {
-        self.keys
-            .iter()
-            .rev()
-            .find(|key| key.activates <= time && key.expires_at() > time)
+        self.keys.iter().rev().find(|key| key.activates <= time && key.expires_at() > time)
     }
 
     /// Returns the keys that activate after `time`. Skips keys that are scheduled for early
     /// deletion.
     pub fn upcoming_keys(&self, time: LogTime) -> impl Iterator<Item = &TrafficKey> {
-        self.keys
-            .iter()
-            .filter(move |key| key.activates > time && key.retired.is_none())
+        self.keys.iter().filter(move |key| key.activates > time && key.retired.is_none())
     }
 
     /// Returns the newest key that is not scheduled for early deletion.
@@ -76,8 +70,7 @@ impl KeyChain {
     /// Returns whether the key that is active at `time + delay_ms` has encrypted almost as much
     /// data as the policy allows. Such a key must be replaced early.
     pub fn is_near_volume_limit(&self, time: LogTime, delay_ms: u64) -> bool {
-        self.active_key(time.plus_millis(delay_ms))
-            .is_some_and(|key| key.used)
+        self.active_key(time.plus_millis(delay_ms)).is_some_and(|key| key.used)
     }
 
     pub(super) fn push(&mut self, new: &NewTrafficKey) {
@@ -167,8 +160,7 @@ impl GroupSaTable {
     /// Finds the active SA that matches `policy`, ignoring the lifetimes and the position in the
     /// access list. Such an SA can keep its keys.
     pub fn find_compatible_sa(&self, policy: &SecurityAssociationPolicy) -> Option<&GroupSa> {
-        self.iter_active()
-            .find(|association| association.is_compatible_with(policy))
+        self.iter_active().find(|association| association.is_compatible_with(policy))
     }
 
     /// Returns the highest numeric ID that has been assigned to an SA in this group.
@@ -179,10 +171,7 @@ impl GroupSaTable {
     /// Returns all key chains, each with its SA and IP version.
     pub fn chains(&self) -> impl Iterator<Item = (&GroupSa, u8, &KeyChain)> {
         self.iter().flat_map(|association| {
-            association
-                .chains
-                .iter()
-                .map(move |(family, chain)| (association, *family, chain))
+            association.chains.iter().map(move |(family, chain)| (association, *family, chain))
         })
     }
 
@@ -212,10 +201,8 @@ impl GroupSaTable {
     }
 
     pub(super) fn chain_mut(&mut self, number: u16, family: u8) -> Option<&mut KeyChain> {
-        let association = self
-            .by_number
-            .get_mut(&number)
-            .filter(|association| !association.removed)?;
+        let association =
+            self.by_number.get_mut(&number).filter(|association| !association.removed)?;
         protected_ip_versions(&association.policy)
             .any(|other| other == family)
             .then(|| association.chains.entry(family).or_default())
@@ -228,12 +215,7 @@ impl GroupSaTable {
             return false;
         }
         self.highest = number;
-        let association = GroupSa {
-            number,
-            policy,
-            removed: false,
-            chains: BTreeMap::new(),
-        };
+        let association = GroupSa { number, policy, removed: false, chains: BTreeMap::new() };
         self.by_number.insert(number, association);
         true
     }
@@ -242,10 +224,7 @@ impl GroupSaTable {
     /// apart from lifetimes and access list position. Otherwise it is marked as removed.
     pub(super) fn apply_policies(&mut self, policies: &[SecurityAssociationPolicy]) {
         for association in self.by_number.values_mut() {
-            match policies
-                .iter()
-                .find(|policy| association.is_compatible_with(policy))
-            {
+            match policies.iter().find(|policy| association.is_compatible_with(policy)) {
                 Some(policy) => association.policy = policy.clone(),
                 None => association.removed = true,
             }

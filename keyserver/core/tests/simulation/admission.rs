@@ -25,10 +25,8 @@ fn policy_with_key_exchange(
     policy.name = name.to_owned();
     policy.group_id = group_id;
     policy.security_associations[0].lifetime_ms = 3_600_000;
-    policy.registration.proposals = vec![policy::IkeProposal {
-        key_exchange,
-        ..policy::IkeProposal::default()
-    }];
+    policy.registration.proposals =
+        vec![policy::IkeProposal { key_exchange, ..policy::IkeProposal::default() }];
     policy
 }
 
@@ -58,15 +56,9 @@ fn rejects_proposal_that_only_another_group_accepts() {
     world.add_member(member_with_proposals(1, 1, &[WEAK_PROPOSAL]), 1);
     world.add_member(member_with_proposals(2, 1, &[STRONG_PROPOSAL]), 1);
     world.add_member(member_with_proposals(3, 2, &[WEAK_PROPOSAL]), 1);
-    world.add_member(
-        member_with_proposals(4, 1, &["AES256GCM-SHA256-X25519MLKEM768"]),
-        1,
-    );
+    world.add_member(member_with_proposals(4, 1, &["AES256GCM-SHA256-X25519MLKEM768"]), 1);
     world.settle();
-    assert_eq!(
-        world.member(1).rejection,
-        Some(RegistrationRejection::NoProposalChosen)
-    );
+    assert_eq!(world.member(1).rejection, Some(RegistrationRejection::NoProposalChosen));
     assert!(world.member(1).keys.is_empty());
     assert!(world.audit.iter().any(|event| matches!(event,
         AuditEvent::RegistrationDenied { group, identity, cause: RejectionCause::Proposal, .. }
@@ -76,11 +68,7 @@ fn rejects_proposal_that_only_another_group_accepts() {
         let used = world.member(number).proposal.map(|it| it.to_string());
         assert_eq!(used.as_deref(), Some(text));
     }
-    assert_eq!(
-        world.member(4).registrations,
-        0,
-        "no group accepts member 4's proposal"
-    );
+    assert_eq!(world.member(4).registrations, 0, "no group accepts member 4's proposal");
     // An IKE SA that was set up for the lenient group cannot be used to join the strict group
     // either.
     let (now, mut parameters) = (world.now, world.member(3).parameters());
@@ -90,10 +78,7 @@ fn rejects_proposal_that_only_another_group_accepts() {
     let requested = initiator.is_some_and(|it| it.register(now, parameters, &mut world.entropy));
     assert!(requested);
     world.settle();
-    assert_eq!(
-        world.member(3).rejection,
-        Some(RegistrationRejection::NoProposalChosen)
-    );
+    assert_eq!(world.member(3).rejection, Some(RegistrationRejection::NoProposalChosen));
     assert_eq!(world.member(3).registrations, 1);
 }
 
@@ -111,19 +96,11 @@ fn shared_proposal_can_be_removed_from_one_group() {
     world.put_policy(&changed).expect("accepted");
     assert_eq!(proposals(&mut world, "first"), [STRONG_PROPOSAL]);
     assert_eq!(proposals(&mut world, "second"), [WEAK_PROPOSAL]);
-    world.add_member(
-        member_with_proposals(1, 1, &[WEAK_PROPOSAL, STRONG_PROPOSAL]),
-        0,
-    );
+    world.add_member(member_with_proposals(1, 1, &[WEAK_PROPOSAL, STRONG_PROPOSAL]), 0);
     world.settle();
-    assert_eq!(
-        world.member(1).rejection,
-        Some(RegistrationRejection::NoProposalChosen)
-    );
+    assert_eq!(world.member(1).rejection, Some(RegistrationRejection::NoProposalChosen));
     let group = "second".to_owned();
-    world
-        .admin(AdminRequest::DeleteGroup { group })
-        .expect("deleted");
+    world.admin(AdminRequest::DeleteGroup { group }).expect("deleted");
     world.reregister(1, 0);
     world.settle();
     let used = world.member(1).proposal.map(|it| it.to_string());
@@ -178,26 +155,19 @@ fn count_rejections(world: &World, expected: &RejectReason) -> usize {
 fn assert_rejected_then_registers(mut world: World, reason: &RejectReason) {
     start_registration(&mut world, 4);
     assert_eq!(count_rejections(&world, reason), 1);
-    let request = AdminRequest::Rekey {
-        group: GROUP.to_owned(),
-        replace: false,
-        key_encryption_key: false,
-    };
+    let request =
+        AdminRequest::Rekey { group: GROUP.to_owned(), replace: false, key_encryption_key: false };
     world.admin(request).expect("a rekey");
     world.advance(Duration::from_secs(2));
-    assert!(
-        count_rejections(&world, reason) > 1,
-        "member 4 should have retried"
-    );
+    assert!(count_rejections(&world, reason) > 1, "member 4 should have retried");
     assert_eq!(world.member(4).registrations, 0);
     assert!(!world.member(1).rekeys.is_empty(), "members get new keys");
-    assert!(world.audit.iter().any(|event| matches!(
-        event,
-        AuditEvent::Delivered {
-            unacknowledged: 0,
-            ..
-        }
-    )));
+    assert!(
+        world
+            .audit
+            .iter()
+            .any(|event| matches!(event, AuditEvent::Delivered { unacknowledged: 0, .. }))
+    );
     world.should_drop = Box::new(|_| false);
     world.advance(Duration::from_secs(10));
     for number in 1..=4 {
@@ -219,10 +189,7 @@ fn registration_flood_does_not_exhaust_sender_ids() {
             world.reregister(1, attempt % 3);
             world.settle();
         }
-        assert_eq!(
-            world.member(1).rejection,
-            Some(RegistrationRejection::RegistrationFailed)
-        );
+        assert_eq!(world.member(1).rejection, Some(RegistrationRejection::RegistrationFailed));
         world.member(1).registrations
     };
     assert_eq!(storm(&mut world), 10);
@@ -244,10 +211,7 @@ fn registration_flood_does_not_exhaust_sender_ids() {
 // GET VPN row 222
 #[test]
 fn registrations_beyond_the_limit_are_refused_and_counted_while_members_keep_working() {
-    let registration = RegistrationPolicy {
-        request_limit: 2,
-        ..RegistrationPolicy::default()
-    };
+    let registration = RegistrationPolicy { request_limit: 2, ..RegistrationPolicy::default() };
     let world = world_with_stalled_registrations(92, registration, 4_096);
     assert_rejected_then_registers(world, &RejectReason::RegistrationLimit);
 }

@@ -59,22 +59,11 @@ fn expired_member_is_notified_and_excluded_without_traffic_loss() {
     world.advance(Duration::from_secs(10));
     let remaining = members(&mut world);
     assert_eq!(remaining.len(), 5);
-    assert!(
-        !remaining.contains(&"FQDN:late".to_owned()),
-        "{remaining:?}"
-    );
-    let reasons: Vec<RekeyReason> = world.rekeys()[before..]
-        .iter()
-        .map(|rekey| rekey.reason)
-        .collect();
-    assert_eq!(
-        reasons[..2],
-        [RekeyReason::KeyEncryptionKey, RekeyReason::Replaced]
-    );
-    assert!(
-        notifications.get() > 0,
-        "the expired member should be notified of its exclusion"
-    );
+    assert!(!remaining.contains(&"FQDN:late".to_owned()), "{remaining:?}");
+    let reasons: Vec<RekeyReason> =
+        world.rekeys()[before..].iter().map(|rekey| rekey.reason).collect();
+    assert_eq!(reasons[..2], [RekeyReason::KeyEncryptionKey, RekeyReason::Replaced]);
+    assert!(notifications.get() > 0, "the expired member should be notified of its exclusion");
     let expired = world.audit.iter().filter_map(|event| match event {
         AuditEvent::CertificateExpired { identity, .. } => Some(identity.as_str()),
         _ => None,
@@ -123,11 +112,7 @@ fn new_primary_finishes_the_rekey_for_an_expired_member() {
             world.advance(Duration::from_millis(100));
         }
         let replacements = |world: &World| {
-            world
-                .rekeys()
-                .iter()
-                .filter(|it| it.reason == RekeyReason::Replaced)
-                .count()
+            world.rekeys().iter().filter(|it| it.reason == RekeyReason::Replaced).count()
         };
         assert_eq!(replacements(&world), 0);
         world.elect(None);

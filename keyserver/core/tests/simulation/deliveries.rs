@@ -22,11 +22,8 @@ fn seconds(count: u64) -> Duration {
 }
 
 fn trigger_rekey(world: &mut World) {
-    let request = AdminRequest::Rekey {
-        group: GROUP.to_owned(),
-        replace: false,
-        key_encryption_key: false,
-    };
+    let request =
+        AdminRequest::Rekey { group: GROUP.to_owned(), replace: false, key_encryption_key: false };
     world.admin(request).expect("a rekey");
 }
 
@@ -49,11 +46,7 @@ fn each_trigger_causes_one_rekey_with_matching_reason() {
         then(&mut world);
         let all = world.rekeys();
         let new: Vec<_> = all[before..].iter().map(|rekey| rekey.reason).collect();
-        assert_eq!(
-            world.member(1).rekeys.len(),
-            new.len(),
-            "members should receive every rekey"
-        );
+        assert_eq!(world.member(1).rekeys.len(), new.len(), "members should receive every rekey");
         new
     };
     // With a 20 s traffic key and one staged successor, exactly one more key is generated within 25
@@ -128,10 +121,7 @@ fn member_activity_is_unknown_with_multicast() {
     assert_eq!(activity(&mut world), [MemberActivity::Unknown; 2]);
     trigger_rekey(&mut world);
     world.advance(seconds(5));
-    assert_eq!(
-        activity(&mut world),
-        [MemberActivity::Active, MemberActivity::Silent]
-    );
+    assert_eq!(activity(&mut world), [MemberActivity::Active, MemberActivity::Silent]);
 }
 
 // GET VPN row 88
@@ -182,28 +172,21 @@ fn rekeys_pending_at_reregistration_are_reported_once_as_missed() {
     }
     let silent = |world: &World, by_self: bool| -> Vec<u32> {
         let events = world.audit.iter().filter_map(|event| match event {
-            AuditEvent::Delivered {
-                unacknowledged: silent,
-                sent_by_self: own,
-                ..
-            } if *own == by_self => Some(*silent),
+            AuditEvent::Delivered { unacknowledged: silent, sent_by_self: own, .. }
+                if *own == by_self =>
+            {
+                Some(*silent)
+            }
             _ => None,
         });
         events.collect()
     };
-    assert!(
-        silent(&world, true).is_empty(),
-        "all deliveries should still be waiting for member 2"
-    );
+    assert!(silent(&world, true).is_empty(), "all deliveries should still be waiting for member 2");
     world.member(2).online = true;
     world.reregister(2, 1);
     world.advance(seconds(1));
     assert_eq!(silent(&world, true), [1; 3]);
-    assert_eq!(
-        silent(&world, false),
-        [1; 6],
-        "both secondaries should report each delivery"
-    );
+    assert_eq!(silent(&world, false), [1; 6], "both secondaries should report each delivery");
 }
 
 // GET VPN row 90
@@ -242,10 +225,7 @@ fn unresponsive_member_is_removed_and_gets_no_more_rekeys() {
     );
     pushes.borrow_mut().clear();
     world.advance(seconds(60));
-    assert!(
-        pushes.borrow().is_empty(),
-        "the removed member should get no more rekeys"
-    );
+    assert!(pushes.borrow().is_empty(), "the removed member should get no more rekeys");
     assert!(world.member(1).rekeys.len() > 5);
 }
 
@@ -264,10 +244,7 @@ fn dead_members_are_removed_from_member_table() {
     addresses.sort_unstable();
     let alive: Vec<IpAddr> = (1..=3).map(|number| [10, 1, number, 2].into()).collect();
     assert_eq!(addresses, alive);
-    assert!(
-        rows.iter()
-            .all(|row| row.activity == MemberActivity::Active)
-    );
+    assert!(rows.iter().all(|row| row.activity == MemberActivity::Active));
 }
 
 #[test]
@@ -304,18 +281,10 @@ fn three_hundred_members_spread_over_three_key_servers_are_rekeyed_by_one() {
         *shares.entry(row.key_server.clone()).or_insert(0) += 1;
     }
     assert_eq!(shares.values().sum::<u32>(), 300);
-    assert!(
-        shares.values().all(|share| (75..=126).contains(share)),
-        "{shares:?}"
-    );
+    assert!(shares.values().all(|share| (75..=126).contains(share)), "{shares:?}");
     trigger_rekey(&mut world);
     world.advance(seconds(10));
-    assert!(
-        world
-            .members
-            .values()
-            .all(|member| member.rekeys.len() == 1)
-    );
+    assert!(world.members.values().all(|member| member.rekeys.len() == 1));
     assert_eq!(world.rekey_senders.len(), 1);
 }
 
@@ -338,21 +307,13 @@ fn rekey_waits_for_replication_to_all_reachable_key_servers() {
     world.nodes[2].receives_log = false;
     world.submit_admin(0, replace());
     world.settle();
-    assert_eq!(
-        world.rekeys().last().map(|it| it.reason),
-        Some(RekeyReason::Replaced)
-    );
+    assert_eq!(world.rekeys().last().map(|it| it.reason), Some(RekeyReason::Replaced));
     assert_eq!(rekey_counts(&world), [0; 4]);
     world.nodes[2].receives_log = true;
     world.settle();
     assert_eq!(rekey_counts(&world), [1; 4]);
     let now = world.now;
-    let held: Vec<_> = world
-        .member(1)
-        .keys
-        .keys()
-        .map(|spi| format!("{:08x}", spi.0))
-        .collect();
+    let held: Vec<_> = world.member(1).keys.keys().map(|spi| format!("{:08x}", spi.0)).collect();
     for node in &world.nodes {
         let status = node.server.group_status(now, GROUP).expect("the group");
         let known = |spi: &String| status.traffic_keys.iter().any(|key| key.spi == *spi);
@@ -403,30 +364,18 @@ fn access_list_is_resent_only_if_a_member_may_lack_it() {
         datagrams.iter().map(Vec::len).sum::<usize>() > ACCESS_LIST_LEN
     };
     rekey_includes_list(&mut world);
-    assert!(
-        !rekey_includes_list(&mut world),
-        "all members already have the access list"
-    );
+    assert!(!rekey_includes_list(&mut world), "all members already have the access list");
     world.member(3).online = false;
     assert!(!rekey_includes_list(&mut world));
-    assert!(
-        !rekey_includes_list(&mut world),
-        "the offline member already has the access list"
-    );
+    assert!(!rekey_includes_list(&mut world), "the offline member already has the access list");
 
     policy.security_associations[0].rules.pop();
     world.put_policy(&policy).expect("accepted");
     world.advance(seconds(5));
-    assert!(
-        rekey_includes_list(&mut world),
-        "the offline member lacks the new access list"
-    );
+    assert!(rekey_includes_list(&mut world), "the offline member lacks the new access list");
     world.member(3).online = true;
     assert!(rekey_includes_list(&mut world));
-    assert!(
-        !rekey_includes_list(&mut world),
-        "member 3 has acknowledged the new access list"
-    );
+    assert!(!rekey_includes_list(&mut world), "member 3 has acknowledged the new access list");
     let expected = world.member(1).access_list.clone();
     assert_eq!(world.member(3).access_list, expected);
 

@@ -13,10 +13,8 @@ use crate::world::{GROUP, GROUP_ID, World, policy};
 const GSA_REKEY: u8 = 41;
 
 fn report_departed(world: &mut World, registration_id: u64) {
-    let request = AdminRequest::Departed {
-        group: GROUP.to_owned(),
-        registration_ids: vec![registration_id],
-    };
+    let request =
+        AdminRequest::Departed { group: GROUP.to_owned(), registration_ids: vec![registration_id] };
     assert_eq!(world.admin(request), Ok(AdminResponse::Done));
 }
 
@@ -59,11 +57,8 @@ fn departed_member_is_not_sent_rekeys_or_reported_as_unresponsive() {
 
     // The next KEK rekey excludes the departed member.
     assert_eq!(departed_count(&mut world), 1);
-    let request = AdminRequest::Rekey {
-        group: GROUP.to_owned(),
-        replace: false,
-        key_encryption_key: true,
-    };
+    let request =
+        AdminRequest::Rekey { group: GROUP.to_owned(), replace: false, key_encryption_key: true };
     world.admin(request).expect("a rekey");
     assert_eq!(departed_count(&mut world), 0);
 }

@@ -11,10 +11,7 @@ use keyserver_core::state::command::RekeyReason;
 use crate::world::{CertificateName, GROUP, Member, World, policy};
 
 fn evict(world: &mut World, member: &str) -> Result<(), AdminError> {
-    let request = AdminRequest::Evict {
-        group: GROUP.to_owned(),
-        member: member.to_owned(),
-    };
+    let request = AdminRequest::Evict { group: GROUP.to_owned(), member: member.to_owned() };
     world.admin(request).map(|_| ())
 }
 
@@ -77,14 +74,9 @@ fn an_evicted_member_stays_out_until_it_is_admitted() {
     world.advance(Duration::from_secs(3));
     world.reregister(2, 0);
     world.settle();
-    assert_eq!(
-        world.member(2).rejection,
-        Some(RegistrationRejection::AuthorizationFailed)
-    );
-    let request = AdminRequest::Admit {
-        group: GROUP.to_owned(),
-        member: "m-2.member.getvpn".to_owned(),
-    };
+    assert_eq!(world.member(2).rejection, Some(RegistrationRejection::AuthorizationFailed));
+    let request =
+        AdminRequest::Admit { group: GROUP.to_owned(), member: "m-2.member.getvpn".to_owned() };
     world.admin(request).expect("admitted");
     world.reregister(2, 0);
     world.settle();
@@ -100,10 +92,7 @@ fn evicted_member_cannot_rejoin_under_another_certificate_name() {
     world.join(2);
     evict(&mut world, "m-2.member.getvpn").expect("evicted");
     world.advance(Duration::from_secs(3));
-    assert_eq!(
-        world.authorise_with_certificate(1, CertificateName::Subject),
-        Ok(())
-    );
+    assert_eq!(world.authorise_with_certificate(1, CertificateName::Subject), Ok(()));
     let decision = world.authorise_with_certificate(2, CertificateName::Subject);
     assert_eq!(decision, Err(RejectionCause::Evicted));
 }
@@ -119,13 +108,7 @@ fn all_members_can_be_evicted_in_sequence() {
         world.advance(Duration::from_secs(5));
         assert!(world.member(number).excluded);
     }
-    assert!(
-        world
-            .primary()
-            .members(GROUP)
-            .expect("the group")
-            .is_empty()
-    );
+    assert!(world.primary().members(GROUP).expect("the group").is_empty());
     world.expects_traffic = false;
     world.add_member(crate::world::Member::new(7), 0);
     world.settle();
@@ -162,11 +145,8 @@ fn removed_member_cannot_obtain_next_kek() {
     world.advance(Duration::from_secs(80));
     world.should_drop = Box::new(|_| false);
     assert_eq!(world.primary().members(GROUP).expect("the group").len(), 3);
-    let request = AdminRequest::Rekey {
-        group: GROUP.to_owned(),
-        replace: true,
-        key_encryption_key: true,
-    };
+    let request =
+        AdminRequest::Rekey { group: GROUP.to_owned(), replace: true, key_encryption_key: true };
     world.admin(request).expect("a rekey");
     world.advance(Duration::from_secs(2));
     let now = world.now;
@@ -185,10 +165,7 @@ fn member_that_reregisters_during_eviction_is_still_evicted() {
     world.commit_budget = 0;
     world.submit_admin(
         0,
-        AdminRequest::Evict {
-            group: GROUP.to_owned(),
-            member: "m-3.member.getvpn".to_owned(),
-        },
+        AdminRequest::Evict { group: GROUP.to_owned(), member: "m-3.member.getvpn".to_owned() },
     );
     world.settle();
     world.commit_budget = usize::MAX;
@@ -225,29 +202,16 @@ fn evicting_unregistered_identity_blocks_its_registration() {
     let rekeys = world.rekeys().len();
     evict(&mut world, "FQDN:m-3.member.getvpn").expect("a repeated eviction succeeds");
     world.advance(Duration::from_secs(3));
-    assert_eq!(
-        world.rekeys().len(),
-        rekeys,
-        "a repeated eviction should not cause another rekey"
-    );
+    assert_eq!(world.rekeys().len(), rekeys, "a repeated eviction should not cause another rekey");
     world.expects_traffic = false;
     world.add_member(Member::new(3), 0);
     world.settle();
     assert_eq!(world.member(3).registrations, 0);
-    assert_eq!(
-        world.member(3).rejection,
-        Some(RegistrationRejection::AuthorizationFailed)
-    );
-    let evicted = world
-        .primary()
-        .evicted_identities(GROUP)
-        .expect("the group");
+    assert_eq!(world.member(3).rejection, Some(RegistrationRejection::AuthorizationFailed));
+    let evicted = world.primary().evicted_identities(GROUP).expect("the group");
     assert_eq!(evicted.len(), 1);
     assert_eq!(evicted[0].exact, "FQDN:m-3.member.getvpn");
-    let request = AdminRequest::Admit {
-        group: GROUP.to_owned(),
-        member: evicted[0].exact.clone(),
-    };
+    let request = AdminRequest::Admit { group: GROUP.to_owned(), member: evicted[0].exact.clone() };
     world.admin(request).expect("admitted");
     world.reregister(3, 0);
     world.settle();
@@ -284,10 +248,8 @@ fn old_keys_held_by_late_joiner(keys_change_first: bool) -> (usize, bool) {
     let mut policy = policy();
     // Use a long lifetime, so that no key expires during the test.
     policy.security_associations[0].lifetime_ms = 3_600_000;
-    let fqdn_pattern = |value: &str| IdentityPattern {
-        kind: IdentityKind::Fqdn,
-        value: value.to_owned(),
-    };
+    let fqdn_pattern =
+        |value: &str| IdentityPattern { kind: IdentityKind::Fqdn, value: value.to_owned() };
     policy.authorization.identities = vec![fqdn_pattern("m-1.*")];
     world.put_policy(&policy).expect("accepted");
     world.add_member(Member::new(1), 0);
@@ -321,18 +283,9 @@ fn old_keys_held_by_late_joiner(keys_change_first: bool) -> (usize, bool) {
     world.settle();
     assert_eq!(world.member(2).registrations, 1);
     let now = world.now;
-    let spi = world
-        .member(1)
-        .outbound_spi(now, 1)
-        .expect("a key to send with");
-    assert!(
-        world.member(2).can_decrypt(now, spi),
-        "member 2 should decrypt current traffic"
-    );
-    let held = earlier
-        .iter()
-        .filter(|spi| world.member(2).can_decrypt(now, **spi))
-        .count();
+    let spi = world.member(1).outbound_spi(now, 1).expect("a key to send with");
+    assert!(world.member(2).can_decrypt(now, spi), "member 2 should decrypt current traffic");
+    let held = earlier.iter().filter(|spi| world.member(2).can_decrypt(now, **spi)).count();
     let receiver = world.member(2).receiver.as_ref().expect("a Rekey SA");
     let has_old_rekey_sa = match earlier_rekeys.first() {
         Some(first) => receiver.matches_message_spi(first),
@@ -375,10 +328,6 @@ fn batch_eviction_takes_only_two_rekeys() {
     let current = world.member(1).outbound_spi(now, 1).expect("a usable key");
     for number in 1..=9 {
         let stays = ![2, 5, 9].contains(&number);
-        assert_eq!(
-            world.member(number).can_decrypt(now, current),
-            stays,
-            "{number}"
-        );
+        assert_eq!(world.member(number).can_decrypt(now, current), stays, "{number}");
     }
 }

@@ -19,12 +19,7 @@ fn failover_needs_no_reregistration() {
         world.restart(old);
         world.advance(Duration::from_millis(777));
     }
-    assert!(
-        world
-            .members
-            .values()
-            .all(|member| member.registrations == 1)
-    );
+    assert!(world.members.values().all(|member| member.registrations == 1));
     assert_eq!(world.rekey_senders.len(), 3);
 }
 
@@ -52,11 +47,8 @@ fn new_primary_retransmits_identical_rekey_bytes() {
     world.should_drop = Box::new(move |datagram| {
         datagram.payload.get(18) == Some(&41) && datagram.remote != reached
     });
-    let request = AdminRequest::Rekey {
-        group: GROUP.to_owned(),
-        replace: false,
-        key_encryption_key: false,
-    };
+    let request =
+        AdminRequest::Rekey { group: GROUP.to_owned(), replace: false, key_encryption_key: false };
     world.admin(request).expect("a rekey");
     assert_eq!(world.member(1).rekeys.len(), 1);
     assert_eq!(world.member(2).rekeys.len(), 0);
@@ -66,11 +58,8 @@ fn new_primary_retransmits_identical_rekey_bytes() {
     world.should_drop = Box::new(move |datagram| {
         if datagram.payload.get(18) == Some(&41) {
             let id = datagram.payload[..24].to_vec();
-            let known = log
-                .borrow_mut()
-                .entry(id)
-                .or_insert_with(|| datagram.payload.clone())
-                .clone();
+            let known =
+                log.borrow_mut().entry(id).or_insert_with(|| datagram.payload.clone()).clone();
             assert_eq!(
                 known, datagram.payload,
                 "datagrams with the same Message ID must be identical"
@@ -93,10 +82,7 @@ fn new_primary_completes_partial_eviction() {
     world.join(4);
     world.expects_traffic = true;
     let group = GROUP.to_owned();
-    let request = AdminRequest::Evict {
-        group,
-        member: "m-4.member.getvpn".to_owned(),
-    };
+    let request = AdminRequest::Evict { group, member: "m-4.member.getvpn".to_owned() };
     // Only the exclusion rekey is committed, and no datagram reaches any member.
     world.should_drop = Box::new(|_| true);
     world.submit_admin(0, request);
@@ -139,11 +125,7 @@ fn former_primary_drops_uncommitted_admin_request() {
         Some((ticket, Err(AdminError::OutcomeUnknown)))
     );
     world.advance(Duration::from_secs(30));
-    assert_eq!(
-        world.status().members,
-        3,
-        "the former primary should not retry the deletion"
-    );
+    assert_eq!(world.status().members, 3, "the former primary should not retry the deletion");
 }
 
 #[test]
@@ -157,11 +139,7 @@ fn split_brain_never_reuses_keys_or_ids() {
         let group = GROUP.to_owned();
         world.submit_admin(
             node,
-            AdminRequest::Rekey {
-                group,
-                replace: true,
-                key_encryption_key: false,
-            },
+            AdminRequest::Rekey { group, replace: true, key_encryption_key: false },
         );
     }
     world.advance(Duration::from_secs(2));
@@ -170,9 +148,6 @@ fn split_brain_never_reuses_keys_or_ids() {
         .iter()
         .filter(|outcome| **outcome == keyserver_core::outcome::Outcome::Superseded)
         .count();
-    assert!(
-        superseded > 0,
-        "one of the two proposals should be superseded"
-    );
+    assert!(superseded > 0, "one of the two proposals should be superseded");
     crate::replication::assert_nothing_is_used_twice(&world);
 }

@@ -30,10 +30,7 @@ fn large_policy(transport: RekeyTransport) -> GroupPolicy {
         association.name = format!("voice-{number}");
         association.order = 200 + u16::from(number);
         let network = format!("10.{number}.0.0/16").parse().expect("a network");
-        (
-            association.rules[0].source,
-            association.rules[0].destination,
-        ) = (network, network);
+        (association.rules[0].source, association.rules[0].destination) = (network, network);
         policy.security_associations.push(association);
     }
     policy
@@ -69,11 +66,8 @@ fn capture_rekeys(world: &mut World) -> Rc<RefCell<Vec<(u8, usize)>>> {
 }
 
 fn rekey(world: &mut World) {
-    let request = AdminRequest::Rekey {
-        group: GROUP.to_owned(),
-        replace: true,
-        key_encryption_key: false,
-    };
+    let request =
+        AdminRequest::Rekey { group: GROUP.to_owned(), replace: true, key_encryption_key: false };
     world.admin(request).expect("a rekey");
     world.advance(Duration::from_secs(5));
 }
@@ -83,9 +77,7 @@ fn rekey_is_fragmented_only_if_all_members_support_it() {
     for transport in transports() {
         for fragmentation in [true, false] {
             let mut world = World::new(1, 160);
-            world
-                .put_policy(&large_policy(transport.clone()))
-                .expect("accepted");
+            world.put_policy(&large_policy(transport.clone())).expect("accepted");
             register_members(&mut world, fragmentation);
             let sent = capture_rekeys(&mut world);
             rekey(&mut world);
@@ -113,9 +105,7 @@ fn rekey_is_fragmented_only_if_all_members_support_it() {
 #[test]
 fn fragmentation_resumes_after_last_member_without_support_leaves() {
     let mut world = World::new(1, 161);
-    world
-        .put_policy(&large_policy(RekeyTransport::Unicast))
-        .expect("accepted");
+    world.put_policy(&large_policy(RekeyTransport::Unicast)).expect("accepted");
     register_members(&mut world, false);
     let request = AdminRequest::Evict {
         group: GROUP.to_owned(),
@@ -126,11 +116,7 @@ fn fragmentation_resumes_after_last_member_without_support_leaves() {
     let sent = capture_rekeys(&mut world);
     rekey(&mut world);
     assert!(!sent.borrow().is_empty());
-    assert!(
-        sent.borrow()
-            .iter()
-            .all(|(kind, _)| *kind == PAYLOAD_ENCRYPTED_FRAGMENT)
-    );
+    assert!(sent.borrow().iter().all(|(kind, _)| *kind == PAYLOAD_ENCRYPTED_FRAGMENT));
 }
 
 /// A member without fragmentation support registers between the planning and the commit of a
@@ -138,18 +124,11 @@ fn fragmentation_resumes_after_last_member_without_support_leaves() {
 #[test]
 fn fragmented_rekey_is_superseded_if_member_without_support_joins() {
     let mut world = World::new(1, 162);
-    world
-        .put_policy(&large_policy(RekeyTransport::Unicast))
-        .expect("accepted");
+    world.put_policy(&large_policy(RekeyTransport::Unicast)).expect("accepted");
     register_members(&mut world, true);
     rekey(&mut world);
     let fragmented = world.rekeys().pop().expect("a rekey");
-    assert!(
-        fragmented
-            .message
-            .as_ref()
-            .is_some_and(|message| message.is_fragmented())
-    );
+    assert!(fragmented.message.as_ref().is_some_and(|message| message.is_fragmented()));
     let mut late = Member::new(4);
     late.fragmentation = false;
     world.add_member(late, 0);

@@ -46,35 +46,21 @@ fn assert_same_keys(world: &mut World) {
     for router in world.routers.values() {
         assert!(router.keys.contains_key(&current), "{}", router.address);
         for (spi, (key, _)) in &router.keys {
-            let held = world
-                .members
-                .values()
-                .next()
-                .expect("a member")
-                .keys
-                .get(spi);
+            let held = world.members.values().next().expect("a member").keys.get(spi);
             assert!(held.is_none_or(|held| held.material == *key));
         }
     }
 }
 
 pub(crate) fn evict(world: &mut World, member: &str) {
-    let request = AdminRequest::Evict {
-        group: GROUP.to_owned(),
-        member: member.to_owned(),
-    };
+    let request = AdminRequest::Evict { group: GROUP.to_owned(), member: member.to_owned() };
     world.admin(request).expect("evicted");
 }
 
 #[test]
 fn routers_get_shared_keys_and_unique_sender_ids() {
     let mut world = world(200, &policy(), 3, 3);
-    assert!(
-        world
-            .routers
-            .values()
-            .all(|router| router.registrations == 1)
-    );
+    assert!(world.routers.values().all(|router| router.registrations == 1));
     assert_same_keys(&mut world);
     let members = world.members.values().flat_map(|it| &it.sender_ids);
     let routers = world.routers.values().flat_map(|it| &it.sender_ids);
@@ -83,10 +69,7 @@ fn routers_get_shared_keys_and_unique_sender_ids() {
     assert_eq!(BTreeSet::from_iter(&ids).len(), 6, "{ids:?}");
     let rows = world.primary().members(GROUP).expect("the group");
     assert!(rows.iter().any(|row| row.identity == "Address:10.99.1.1"));
-    assert!(
-        rows.iter()
-            .all(|row| row.gdoi == row.identity.starts_with("Address:"))
-    );
+    assert!(rows.iter().all(|row| row.gdoi == row.identity.starts_with("Address:")));
     let status = world.status().gdoi.expect("the group has GDOI enabled");
     assert_eq!(status.members, 3);
     assert!(status.losses.iter().any(|loss| loss.contains("quantum")));
@@ -123,20 +106,10 @@ fn concurrent_registration_limit_applies_to_routers() {
         world.add_router(Router::new(number), 0);
     }
     world.settle();
-    let registered = |world: &World| {
-        world
-            .routers
-            .values()
-            .map(|it| it.registrations)
-            .sum::<u32>()
-    };
+    let registered = |world: &World| world.routers.values().map(|it| it.registrations).sum::<u32>();
     assert_eq!(registered(&world), 2);
     world.advance(Duration::from_secs(15));
-    assert_eq!(
-        registered(&world),
-        5,
-        "the remaining routers should register by retransmitting"
-    );
+    assert_eq!(registered(&world), 5, "the remaining routers should register by retransmitting");
 }
 
 #[test]
@@ -148,10 +121,7 @@ fn rejects_router_with_non_numeric_group_id() {
     world.settle();
     let refused = Some(NotifyType::INVALID_ID_INFORMATION);
     assert_eq!(world.router(1).rejection, refused);
-    assert_eq!(
-        world.last_rejection(),
-        Some(("KeyID:voice", RejectionCause::NonNumericGroupId))
-    );
+    assert_eq!(world.last_rejection(), Some(("KeyID:voice", RejectionCause::NonNumericGroupId)));
 }
 
 #[test]
@@ -223,12 +193,7 @@ fn routers_stay_registered_through_member_eviction_and_signing_key_rotation() {
         "the imported signing key should be active"
     );
     assert_same_keys(&mut world);
-    assert!(
-        world
-            .routers
-            .values()
-            .all(|router| router.registrations == 1)
-    );
+    assert!(world.routers.values().all(|router| router.registrations == 1));
 }
 
 #[test]
@@ -241,14 +206,7 @@ fn evicting_router_that_switched_to_gikev2_revokes_gdoi_kek() {
     member.identity = gikev2::wire::Identification::from_ip_address(world.router(2).ip());
     world.add_member(member, 0);
     world.settle();
-    assert_eq!(
-        world
-            .status()
-            .gdoi
-            .expect("the group has GDOI enabled")
-            .members,
-        1
-    );
+    assert_eq!(world.status().gdoi.expect("the group has GDOI enabled").members, 1);
     evict(&mut world, "Address:10.99.2.1");
     world.advance(Duration::from_secs(5));
     let now = world.now;
@@ -281,10 +239,7 @@ fn gdoi_can_be_enabled_and_disabled_on_live_group() {
     assert_same_keys(&mut world);
     world.put_policy(&without).expect("accepted");
     world.advance(Duration::from_secs(5));
-    assert!(
-        world.router(1).keys.is_empty(),
-        "the router should have deleted its keys"
-    );
+    assert!(world.router(1).keys.is_empty(), "the router should have deleted its keys");
     world.advance(Duration::from_secs(60));
     let failure = world.router(1).failure.as_ref();
     assert!(matches!(failure, Some(InitiatorError::NoResponse { .. })));
@@ -308,9 +263,6 @@ fn gdoi_settings_are_encoded_as_command_suffix() {
     assert!(encode(&with_gdoi).starts_with(&encode(&without_gdoi)));
     assert_ne!(encode(&with_gdoi), encode(&without_gdoi));
     for command in [with_gdoi, without_gdoi] {
-        assert_eq!(
-            Command::decode(&encode(&command)).expect("a command"),
-            command
-        );
+        assert_eq!(Command::decode(&encode(&command)).expect("a command"), command);
     }
 }

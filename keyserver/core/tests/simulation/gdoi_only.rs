@@ -48,10 +48,7 @@ fn gdoi_only_group_rejects_gikev2_member() {
     world.put_policy(&other).expect("accepted");
     world.add_member(Member::new(1), 0);
     world.settle();
-    assert_eq!(
-        world.last_rejection(),
-        Some((GROUP, RejectionCause::Protocol))
-    );
+    assert_eq!(world.last_rejection(), Some((GROUP, RejectionCause::Protocol)));
     assert!(world.member(1).keys.is_empty());
 }
 

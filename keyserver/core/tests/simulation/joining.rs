@@ -117,10 +117,7 @@ fn members_share_one_tek_per_sa_and_one_kek() {
     };
     let first = rekey_sa(&mut world, 1);
     for association in [1, 2] {
-        let spi = world
-            .member(1)
-            .outbound_spi(now, association)
-            .expect("a key");
+        let spi = world.member(1).outbound_spi(now, association).expect("a key");
         let material = world.member(1).keys[&spi].material.clone();
         for number in 1..=5 {
             let member = world.member(number);
@@ -158,10 +155,7 @@ fn each_association_has_a_key_with_its_own_spi_and_lifetime() {
     assert_eq!(member.keys.len(), 2, "expected two keys with distinct SPIs");
     assert_eq!(member.rekey_sas, 1);
     let lifetime = |association| {
-        let key = member
-            .keys
-            .values()
-            .find(|key| key.association == association);
+        let key = member.keys.values().find(|key| key.association == association);
         (key.expect("a key").expires_at - now).as_secs()
     };
     assert!((895..=900).contains(&lifetime(1)), "{}", lifetime(1));
@@ -179,8 +173,7 @@ fn registration_is_unicast_even_with_multicast_rekeys() {
     let seen = kinds.clone();
     world.should_drop = Box::new(move |datagram| {
         let kind = datagram.payload.get(18).copied();
-        seen.borrow_mut()
-            .insert((datagram.remote.ip().is_multicast(), kind == Some(41)));
+        seen.borrow_mut().insert((datagram.remote.ip().is_multicast(), kind == Some(41)));
         false
     });
     world.join(3);
@@ -200,20 +193,15 @@ fn registration_is_unicast_even_with_multicast_rekeys() {
 // GET VPN row 42
 #[test]
 fn authorization_patterns_match_only_their_identity_kind() {
-    let pattern = |kind, value: &str| IdentityPattern {
-        kind,
-        value: value.to_owned(),
-    };
+    let pattern = |kind, value: &str| IdentityPattern { kind, value: value.to_owned() };
     let by_name = pattern(IdentityKind::Fqdn, "m-1.*");
     let by_subject = pattern(IdentityKind::DistinguishedName, "*m-1*");
     let admitted = |identities: Vec<IdentityPattern>, addresses: &[&str], member: Member| {
         let mut world = World::new(1, 106);
         let mut policy = policy();
         policy.authorization.identities = identities;
-        policy.authorization.addresses = addresses
-            .iter()
-            .map(|network| network.parse().expect("a network"))
-            .collect();
+        policy.authorization.addresses =
+            addresses.iter().map(|network| network.parse().expect("a network")).collect();
         world.put_policy(&policy).expect("accepted");
         world.add_member(member, 0);
         world.settle();
@@ -222,10 +210,7 @@ fn authorization_patterns_match_only_their_identity_kind() {
     let named = || Member::new(1);
     let subject = || {
         let mut member = Member::new(1);
-        member.identity = Identification {
-            id_type: IdType::DER_ASN1_DN,
-            data: b"m-1".to_vec(),
-        };
+        member.identity = Identification { id_type: IdType::DER_ASN1_DN, data: b"m-1".to_vec() };
         member
     };
     // Without any pattern, every authenticated member is admitted.
@@ -256,16 +241,10 @@ fn registration_fails_without_signing_key() {
     assert_eq!(status.signing_key, None);
     assert!(status.traffic_keys.is_empty());
     assert_eq!(status.rekey_sa, None);
-    assert_eq!(
-        world.member(1).rejection,
-        Some(RegistrationRejection::RegistrationFailed)
-    );
+    assert_eq!(world.member(1).rejection, Some(RegistrationRejection::RegistrationFailed));
     assert!(world.audit.iter().any(|event| matches!(
         event,
-        AuditEvent::RegistrationDenied {
-            cause: RejectionCause::NoKeys,
-            ..
-        }
+        AuditEvent::RegistrationDenied { cause: RejectionCause::NoKeys, .. }
     )));
 }
 
@@ -292,10 +271,7 @@ fn an_added_key_server_registers_members_only_once_it_holds_the_state() {
     world.add_member(Member::new(3), added);
     // The key server defers the registration briefly, in case the group is about to be replicated.
     world.advance(seconds(1));
-    assert_eq!(
-        world.member(3).rejection,
-        Some(RegistrationRejection::InvalidGroupId)
-    );
+    assert_eq!(world.member(3).rejection, Some(RegistrationRejection::InvalidGroupId));
     assert!(world.member(3).keys.is_empty());
     world.nodes[added].receives_log = true;
     world.advance(seconds(1));
@@ -332,17 +308,11 @@ fn member_receives_key_server_pseudotime() {
     world.advance(seconds(1_234));
     world.add_member(Member::new(2), 2);
     world.settle();
-    let (received, at) = world
-        .member(2)
-        .pseudotime
-        .expect("the member received a pseudotime");
+    let (received, at) = world.member(2).pseudotime.expect("the member received a pseudotime");
     assert_eq!(at, world.now);
     let expected = world.status().pseudotime_ms;
     assert!(expected > 1_230_000);
-    assert!(
-        received.abs_diff(expected) < 1_000,
-        "{received} and {expected}"
-    );
+    assert!(received.abs_diff(expected) < 1_000, "{received} and {expected}");
 }
 
 // GET VPN row 147
@@ -368,10 +338,7 @@ fn member_table_shows_address_and_fqdn_identities() {
     let mut world = World::new(1, 112);
     world.put_policy(&policy()).expect("accepted");
     let mut by_address = Member::new(1);
-    by_address.identity = Identification {
-        id_type: IdType::IPV4_ADDRESS,
-        data: vec![10, 1, 1, 2],
-    };
+    by_address.identity = Identification { id_type: IdType::IPV4_ADDRESS, data: vec![10, 1, 1, 2] };
     world.add_member(by_address, 0);
     world.add_member(Member::new(2), 0);
     world.settle();

@@ -29,11 +29,8 @@ fn long_lived_policy() -> GroupPolicy {
 }
 
 fn rekey(world: &mut World) {
-    let request = AdminRequest::Rekey {
-        group: GROUP.to_owned(),
-        replace: false,
-        key_encryption_key: false,
-    };
+    let request =
+        AdminRequest::Rekey { group: GROUP.to_owned(), replace: false, key_encryption_key: false };
     world.admin(request).expect("a rekey");
 }
 
@@ -55,11 +52,7 @@ fn between_two_rekeys_key_servers_and_members_send_nothing_to_each_other() {
     sent.borrow_mut().clear();
     world.member(8).online = false;
     world.advance(seconds(3_000));
-    assert_eq!(
-        *sent.borrow(),
-        Vec::<u8>::new(),
-        "no datagrams should be sent between rekeys"
-    );
+    assert_eq!(*sent.borrow(), Vec::<u8>::new(), "no datagrams should be sent between rekeys");
     assert_eq!(
         world.status().members,
         8,
@@ -72,10 +65,7 @@ fn between_two_rekeys_key_servers_and_members_send_nothing_to_each_other() {
     assert!(sent.borrow().iter().all(|kind| rekeying.contains(kind)));
     world.reregister(1, 0);
     world.settle();
-    assert!(
-        sent.borrow().contains(&IKE_SA_INIT),
-        "the capture should record a new registration"
-    );
+    assert!(sent.borrow().contains(&IKE_SA_INIT), "the capture should record a new registration");
 }
 
 /// Returns the time between the first and the last installation of a rekey among 100 members that
@@ -94,11 +84,7 @@ fn measure_install_spread(transport: RekeyTransport) -> Duration {
     world.settle();
     world.submit_admin(
         0,
-        AdminRequest::Rekey {
-            group: GROUP.to_owned(),
-            replace: false,
-            key_encryption_key: false,
-        },
+        AdminRequest::Rekey { group: GROUP.to_owned(), replace: false, key_encryption_key: false },
     );
     let start = world.now;
     let mut installed: BTreeMap<IpAddr, Instant> = BTreeMap::new();
@@ -115,14 +101,8 @@ fn measure_install_spread(transport: RekeyTransport) -> Duration {
         assert!(world.now < start + seconds(60), "{}", installed.len());
         world.advance(Duration::from_millis(5));
     }
-    let first = installed
-        .values()
-        .min()
-        .expect("at least one member installed the rekey");
-    let last = installed
-        .values()
-        .max()
-        .expect("at least one member installed the rekey");
+    let first = installed.values().min().expect("at least one member installed the rekey");
+    let last = installed.values().max().expect("at least one member installed the rekey");
     *last - *first
 }
 

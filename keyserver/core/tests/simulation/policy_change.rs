@@ -31,19 +31,8 @@ fn cipher_change_causes_no_traffic_loss() {
     let spi = world.member(1).outbound_spi(now, 2).expect("the new key");
     assert_eq!(world.member(2).keys[&spi].material.len(), 20);
     world.advance(Duration::from_secs(100));
-    assert!(
-        world
-            .members
-            .values()
-            .all(|member| member.registrations == 1)
-    );
-    assert!(
-        world
-            .member(1)
-            .keys
-            .values()
-            .all(|key| key.association == 2)
-    );
+    assert!(world.members.values().all(|member| member.registrations == 1));
+    assert!(world.member(1).keys.values().all(|key| key.association == 2));
 }
 
 #[test]
@@ -70,11 +59,7 @@ fn the_same_policy_again_changes_nothing() {
     let log = world.log.len();
     assert_eq!(world.put_policy(&policy()), Ok(AdminResponse::Done));
     assert_eq!(world.log.len(), log);
-    let revision = world
-        .primary()
-        .state()
-        .group(1234)
-        .map(|group| group.policy_revision);
+    let revision = world.primary().state().group(1234).map(|group| group.policy_revision);
     assert_eq!(revision, Some(1));
 }
 
@@ -92,24 +77,14 @@ fn security_associations_can_be_added_and_removed() {
     policy.security_associations.push(second);
     world.put_policy(&policy).expect("accepted");
     world.advance(Duration::from_secs(2));
-    assert_eq!(
-        world.member(1).associations(),
-        [2, 1],
-        "SAs should be listed in policy order"
-    );
+    assert_eq!(world.member(1).associations(), [2, 1], "SAs should be listed in policy order");
     world.expects_traffic = true;
     world.advance(Duration::from_secs(60));
     policy.security_associations.remove(0);
     world.put_policy(&policy).expect("accepted");
     world.advance(Duration::from_secs(60));
     assert_eq!(world.member(1).associations(), [2]);
-    assert!(
-        world
-            .member(2)
-            .keys
-            .values()
-            .all(|key| key.association == 2)
-    );
+    assert!(world.member(2).keys.values().all(|key| key.association == 2));
 }
 
 #[test]
@@ -130,12 +105,7 @@ fn the_transport_can_change_under_traffic() {
     policy.rekey.transport = RekeyTransport::Unicast;
     world.put_policy(&policy).expect("accepted");
     world.advance(Duration::from_secs(100));
-    assert!(
-        world
-            .members
-            .values()
-            .all(|member| member.registrations == 1)
-    );
+    assert!(world.members.values().all(|member| member.registrations == 1));
 }
 
 #[test]
@@ -156,10 +126,7 @@ fn status_reports_when_an_sa_runs_out_of_keys() {
     world.advance(Duration::from_secs(60));
     let status = world.status();
     assert_eq!(status.keys_left_ms, Some(0));
-    assert!(
-        !status.traffic_keys.is_empty(),
-        "the long-lived SA should still have keys"
-    );
+    assert!(!status.traffic_keys.is_empty(), "the long-lived SA should still have keys");
 }
 
 #[test]
@@ -180,15 +147,8 @@ fn sender_id_width_change_starts_new_epoch() {
     world.advance(Duration::from_secs(60));
     let reasons: Vec<_> = world.rekeys().iter().map(|rekey| rekey.reason).collect();
     assert!(reasons.contains(&RekeyReason::Epoch));
-    let missed = |event: &AuditEvent| {
-        matches!(
-            event,
-            AuditEvent::Delivered {
-                unacknowledged: 1..,
-                ..
-            }
-        )
-    };
+    let missed =
+        |event: &AuditEvent| matches!(event, AuditEvent::Delivered { unacknowledged: 1.., .. });
     assert!(
         !world.audit.iter().any(missed),
         "re-registering after the epoch rekey should not count as a missed rekey"
@@ -204,11 +164,7 @@ fn epoch_rekey_reaches_all_members_while_earlier_rekey_is_in_flight() {
     world.join(5);
     world.submit_admin(
         0,
-        AdminRequest::Rekey {
-            group: GROUP.to_owned(),
-            replace: false,
-            key_encryption_key: false,
-        },
+        AdminRequest::Rekey { group: GROUP.to_owned(), replace: false, key_encryption_key: false },
     );
     policy.sender_id_bits = 16;
     world.put_policy(&policy).expect("accepted");
@@ -224,10 +180,7 @@ fn group_id_is_unique_and_immutable() {
     let mut policy = policy();
     world.put_policy(&policy).expect("accepted");
     policy.name = "other".to_owned();
-    assert_eq!(
-        world.put_policy(&policy),
-        Err(AdminError::Rejected(CommandError::GroupIdTaken))
-    );
+    assert_eq!(world.put_policy(&policy), Err(AdminError::Rejected(CommandError::GroupIdTaken)));
     policy.name = GROUP.to_owned();
     policy.group_id = 5;
     assert_eq!(
@@ -256,10 +209,7 @@ fn new_signing_key_is_announced_under_old_key() {
     world.admin(import("rekey", true)).expect("approved");
     world.advance(Duration::from_secs(100));
     assert!(
-        world
-            .members
-            .values()
-            .all(|member| member.registrations == 1 && member.rekeys.len() >= 5)
+        world.members.values().all(|member| member.registrations == 1 && member.rekeys.len() >= 5)
     );
     let reasons: Vec<_> = world.rekeys().iter().map(|rekey| rekey.reason).collect();
     assert!(reasons.contains(&RekeyReason::SigningKey));

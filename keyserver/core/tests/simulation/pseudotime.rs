@@ -30,20 +30,15 @@ fn query_with_estimate(
     let member = world.member(1);
     let remote = member.address;
     let receiver = member.receiver.as_ref().expect("registered");
-    let mut query = receiver
-        .build_pseudotime_query(nonce, estimate_ms)
-        .expect("a pseudotime query");
+    let mut query =
+        receiver.build_pseudotime_query(nonce, estimate_ms).expect("a pseudotime query");
     if corrupt {
         *query.last_mut().expect("a non-empty query") ^= 1;
     }
     let local = server_address(node);
     let server = &mut world.nodes[node].server;
     server.handle_datagram(now, unix_ms, local, remote, &query, &mut world.entropy);
-    let Transmit {
-        local: from,
-        remote: to,
-        payload,
-    } = server.poll_transmit()?;
+    let Transmit { local: from, remote: to, payload } = server.poll_transmit()?;
     assert_eq!((from, to), (local, remote));
     let receiver = world.member(1).receiver.as_ref().expect("registered");
     receiver.parse_pseudotime_response(nonce, &payload)
@@ -59,10 +54,7 @@ fn only_key_servers_with_quorum_respond_to_pseudotime_queries() {
     assert!(expected > 99_000);
     for node in 0..3 {
         let reported = query_pseudotime(&mut world, node, 5, false).expect("a response");
-        assert!(
-            reported.abs_diff(expected) < 1_000,
-            "{reported} and {expected}"
-        );
+        assert!(reported.abs_diff(expected) < 1_000, "{reported} and {expected}");
         assert_eq!(
             query_pseudotime(&mut world, node, 6, true),
             None,
@@ -172,10 +164,7 @@ fn member_ahead_triggers_one_resync_per_cooldown() {
     let (mut world, before) = idle_group(1);
     let expected = world.status().pseudotime_ms;
     assert!(query_with_estimate(&mut world, 0, 1, expected + 900, false).is_some());
-    assert_eq!(
-        query_with_estimate(&mut world, 0, 2, expected + 15_000, true),
-        None
-    );
+    assert_eq!(query_with_estimate(&mut world, 0, 2, expected + 15_000, true), None);
     world.advance(Duration::from_secs(5));
     assert_eq!(world.rekeys().len(), before);
     for nonce in 3..6 {

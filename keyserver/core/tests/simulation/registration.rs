@@ -33,8 +33,7 @@ fn a_member_gets_the_current_and_the_staged_key_from_any_key_server() {
     // Member 1 registered with a secondary, and member 3 with the primary.
     let rows = world.primary().members(GROUP).expect("the group");
     let registered_by = |identity: &str, key_server: &str| {
-        rows.iter()
-            .any(|row| row.identity.contains(identity) && row.key_server == key_server)
+        rows.iter().any(|row| row.identity.contains(identity) && row.key_server == key_server)
     };
     assert!(registered_by("m-1.", "ks-1") && registered_by("m-3.", "ks-0"));
     let mut material = |number| world.member(number).keys[&first].material.clone();
@@ -86,20 +85,14 @@ fn a_receiver_gets_no_sender_id() {
 fn only_authorised_identities_and_addresses_are_admitted() {
     let mut world = World::new(1, 5);
     let mut policy = policy();
-    let pattern = IdentityPattern {
-        kind: IdentityKind::Fqdn,
-        value: "m-1.*".to_owned(),
-    };
+    let pattern = IdentityPattern { kind: IdentityKind::Fqdn, value: "m-1.*".to_owned() };
     policy.authorization.identities = vec![pattern];
     world.put_policy(&policy).expect("accepted");
     world.add_member(Member::new(1), 0);
     world.add_member(Member::new(2), 0);
     world.settle();
     assert_eq!(world.member(1).registrations, 1);
-    assert_eq!(
-        world.member(2).rejection,
-        Some(RegistrationRejection::AuthorizationFailed)
-    );
+    assert_eq!(world.member(2).rejection, Some(RegistrationRejection::AuthorizationFailed));
 
     policy.authorization.identities.clear();
     policy.authorization.addresses = vec!["10.1.2.0/24".parse().expect("a network")];
@@ -107,10 +100,7 @@ fn only_authorised_identities_and_addresses_are_admitted() {
     world.reregister(1, 0);
     world.reregister(2, 0);
     world.settle();
-    assert_eq!(
-        world.member(1).rejection,
-        Some(RegistrationRejection::AuthorizationFailed)
-    );
+    assert_eq!(world.member(1).rejection, Some(RegistrationRejection::AuthorizationFailed));
     assert_eq!(world.member(2).registrations, 1);
 }
 
@@ -130,22 +120,15 @@ fn member_without_group_cipher_gets_no_proposal_chosen() {
         ]
     };
     let mut incompatible = Member::new(1);
-    incompatible.capabilities = offering(Transform::new_encryption(
-        EncryptionId::AES_GCM_16,
-        Some(128),
-    ));
+    incompatible.capabilities =
+        offering(Transform::new_encryption(EncryptionId::AES_GCM_16, Some(128)));
     let mut compatible = Member::new(2);
-    compatible.capabilities = offering(Transform::new_encryption(
-        EncryptionId::AES_GCM_16,
-        Some(256),
-    ));
+    compatible.capabilities =
+        offering(Transform::new_encryption(EncryptionId::AES_GCM_16, Some(256)));
     world.add_member(incompatible, 0);
     world.add_member(compatible, 0);
     world.settle();
-    assert_eq!(
-        world.member(1).rejection,
-        Some(RegistrationRejection::NoProposalChosen)
-    );
+    assert_eq!(world.member(1).rejection, Some(RegistrationRejection::NoProposalChosen));
     assert!(world.member(1).keys.is_empty(), "no key is sent");
     assert!(world.audit.iter().any(|event| matches!(event,
         AuditEvent::RegistrationDenied { identity, cause: RejectionCause::Capabilities, .. }
@@ -167,10 +150,7 @@ fn can_join(capabilities: Vec<Proposal>) -> bool {
         member.registrations == 1,
         "the member should be either registered or rejected"
     );
-    assert!(matches!(
-        member.rejection,
-        None | Some(RegistrationRejection::NoProposalChosen)
-    ));
+    assert!(matches!(member.rejection, None | Some(RegistrationRejection::NoProposalChosen)));
     member.registrations == 1
 }
 
@@ -194,15 +174,9 @@ fn an_spi_in_the_capabilities_is_ignored() {
 #[test]
 fn transform_types_that_do_not_belong_to_a_protocol_are_ignored() {
     let mut capabilities = aes_256_and_key_wrap(1, 1);
-    capabilities[0]
-        .transforms
-        .push(Transform::new(TransformType(200), 7));
-    capabilities[0]
-        .transforms
-        .push(Transform::new_key_wrap(KeyWrapId(1)));
-    capabilities[1]
-        .transforms
-        .push(Transform::new(TransformType(200), 7));
+    capabilities[0].transforms.push(Transform::new(TransformType(200), 7));
+    capabilities[0].transforms.push(Transform::new_key_wrap(KeyWrapId(1)));
+    capabilities[1].transforms.push(Transform::new(TransformType(200), 7));
     assert!(can_join(capabilities));
     // A key wrap transform only counts if it is in the Rekey SA's proposal.
     let mut misplaced = aes_256_and_key_wrap(1, 1);
@@ -240,20 +214,14 @@ fn leaving_removes_member_from_only_that_group() {
     world.add_member(elsewhere, 0);
     world.settle();
     let count = |world: &mut World, group| world.primary().members(group).expect("a group").len();
-    assert_eq!(
-        (count(&mut world, GROUP), count(&mut world, OTHER_GROUP)),
-        (2, 1)
-    );
+    assert_eq!((count(&mut world, GROUP), count(&mut world, OTHER_GROUP)), (2, 1));
     let now = world.now;
     let mut entropy = test_support::SeededEntropy::new(99);
     let initiator = world.member(1).initiator.as_mut().expect("an IKE SA");
     let group = Identification::from_group_id(crate::world::GROUP_ID);
     assert!(initiator.leave_group(now, &group, false, &mut entropy));
     world.settle();
-    assert_eq!(
-        (count(&mut world, GROUP), count(&mut world, OTHER_GROUP)),
-        (1, 1)
-    );
+    assert_eq!((count(&mut world, GROUP), count(&mut world, OTHER_GROUP)), (1, 1));
     let left = world.primary().members(GROUP).expect("the group");
     assert!(left.iter().all(|row| !row.identity.contains("m-1.")));
 }
@@ -270,18 +238,9 @@ fn audit_log_records_whether_member_left_over_unusable_policy() {
         assert!(initiator.leave_group(now, &group, policy_unusable, &mut entropy));
         world.settle();
         assert_eq!(world.primary().members(GROUP).expect("the group").len(), 1);
-        let left = world
-            .audit
-            .iter()
-            .find(|event| matches!(event, AuditEvent::Left { .. }));
+        let left = world.audit.iter().find(|event| matches!(event, AuditEvent::Left { .. }));
         let left = left.expect("an audit record");
-        let AuditEvent::Left {
-            group,
-            identity,
-            policy_unusable: found,
-            ..
-        } = left
-        else {
+        let AuditEvent::Left { group, identity, policy_unusable: found, .. } = left else {
             panic!("{left:?}");
         };
         assert_eq!(group, GROUP);
@@ -310,10 +269,7 @@ fn rejects_registration_for_unknown_group_or_without_quorum() {
     let mut world = World::new(1, 7);
     world.add_member(Member::new(1), 0);
     world.advance(Duration::from_secs(1));
-    assert_eq!(
-        world.member(1).rejection,
-        Some(RegistrationRejection::InvalidGroupId)
-    );
+    assert_eq!(world.member(1).rejection, Some(RegistrationRejection::InvalidGroupId));
     assert!(world.member(1).keys.is_empty() && world.member(1).receiver.is_none());
     assert!(world.audit.iter().any(|event| matches!(event,
         AuditEvent::RegistrationDenied { group, cause: RejectionCause::GroupNotFound, .. } if group == "1234")));
@@ -322,10 +278,7 @@ fn rejects_registration_for_unknown_group_or_without_quorum() {
     world.elect(None);
     world.reregister(1, 0);
     world.settle();
-    assert_eq!(
-        world.member(1).rejection,
-        Some(RegistrationRejection::RegistrationFailed)
-    );
+    assert_eq!(world.member(1).rejection, Some(RegistrationRejection::RegistrationFailed));
     assert_eq!(world.member(1).registrations, 0);
 }
 
@@ -346,11 +299,7 @@ fn nothing_is_granted_before_it_is_committed() {
         .state()
         .group(crate::world::GROUP_ID)
         .map(|group| group.sender_ids.allocated_count());
-    assert_eq!(
-        used,
-        Some(1),
-        "a retried proposal should allocate only one Sender-ID"
-    );
+    assert_eq!(used, Some(1), "a retried proposal should allocate only one Sender-ID");
 }
 
 #[test]
@@ -369,14 +318,8 @@ fn sender_id_exhaustion_starts_new_epoch_with_new_keys() {
     assert_eq!(world.status().sender_ids_used, 256);
     world.reregister(1, 0);
     world.advance(Duration::from_secs(1));
-    assert_eq!(
-        world.member(1).rejection,
-        Some(RegistrationRejection::RegistrationFailed)
-    );
-    assert!(
-        world.member(1).excluded,
-        "all members should be required to re-register"
-    );
+    assert_eq!(world.member(1).rejection, Some(RegistrationRejection::RegistrationFailed));
+    assert!(world.member(1).excluded, "all members should be required to re-register");
     world.reregister(1, 0);
     world.settle();
     assert_eq!(world.member(1).sender_ids, [0]);
@@ -399,29 +342,19 @@ fn full_key_tree_rejects_members_until_departed_leaves_are_freed() {
     world.put_policy(&policy).expect("accepted");
     world.settle();
     for number in 1..=16_384 {
-        assert!(matches!(
-            register(&mut world, number),
-            Outcome::Registered { .. }
-        ));
+        assert!(matches!(register(&mut world, number), Outcome::Registered { .. }));
     }
     let full = Outcome::Refused(CommandError::GroupFull);
     assert_eq!(register(&mut world, 16_385), full);
     // No member acknowledges the rekey, so all are removed. The next KEK rekey frees their leaves.
     let group = GROUP.to_owned();
-    let request = AdminRequest::Rekey {
-        group,
-        replace: false,
-        key_encryption_key: false,
-    };
+    let request = AdminRequest::Rekey { group, replace: false, key_encryption_key: false };
     world.admin(request).expect("a rekey");
     world.advance(Duration::from_secs(3));
     assert_eq!(world.status().members, 0);
     assert_eq!(register(&mut world, 16_386), full);
     world.advance(Duration::from_secs(1));
-    assert!(matches!(
-        register(&mut world, 16_387),
-        Outcome::Registered { .. }
-    ));
+    assert!(matches!(register(&mut world, 16_387), Outcome::Registered { .. }));
 }
 
 #[test]
@@ -433,10 +366,7 @@ fn a_member_of_a_large_group_can_be_evicted_after_many_others_left() {
     world.put_policy(&policy).expect("accepted");
     let mut registration_ids = Vec::new();
     for number in 1..=2_000 {
-        let Outcome::Registered {
-            registration_id, ..
-        } = register(&mut world, number)
-        else {
+        let Outcome::Registered { registration_id, .. } = register(&mut world, number) else {
             panic!("member {number} was rejected");
         };
         // Remove every fifth member, so that almost all inner keys of the tree must be replaced.
@@ -444,10 +374,7 @@ fn a_member_of_a_large_group_can_be_evicted_after_many_others_left() {
             registration_ids.push(registration_id);
         }
     }
-    let action = Action::RemoveMembers {
-        group_id: GROUP_ID,
-        registration_ids,
-    };
+    let action = Action::RemoveMembers { group_id: GROUP_ID, registration_ids };
     commit(&mut world, 0, action);
     let departed = |world: &mut World| {
         let group = world.primary().state().group(GROUP_ID).expect("the group");
@@ -455,21 +382,15 @@ fn a_member_of_a_large_group_can_be_evicted_after_many_others_left() {
     };
     assert_eq!(departed(&mut world), 400);
     let group = GROUP.to_owned();
-    let evict = AdminRequest::Evict {
-        group: group.clone(),
-        member: "m-1".to_owned(),
-    };
+    let evict = AdminRequest::Evict { group: group.clone(), member: "m-1".to_owned() };
     world.admin(evict).expect("evicted");
     assert_eq!(world.status().members, 1_599);
     // The keys that exclude all departed members do not fit in one message. Later KEK rekeys
     // exclude the rest.
     for _ in 0..3 {
         world.advance(Duration::from_secs(5));
-        let request = AdminRequest::Rekey {
-            group: group.clone(),
-            replace: false,
-            key_encryption_key: true,
-        };
+        let request =
+            AdminRequest::Rekey { group: group.clone(), replace: false, key_encryption_key: true };
         world.admin(request).expect("a rekey");
     }
     assert_eq!(departed(&mut world), 0);
@@ -480,9 +401,7 @@ fn a_member_of_a_large_group_can_be_evicted_after_many_others_left() {
         member: "m-2".to_owned(),
         others: spread.take(EvictTogetherRequest::MAX_OTHERS).collect(),
     };
-    world
-        .admin(evict)
-        .expect("the largest request fits into a rekey");
+    world.admin(evict).expect("the largest request fits into a rekey");
     assert_eq!(world.status().members, 1_535);
 }
 
@@ -503,17 +422,11 @@ fn eviction_covers_all_names_in_certificate() {
     assert!(register_both_names(&mut world, 1).iter().all(admitted));
     assert!(admitted(&register(&mut world, 3)));
     let (group, member) = (GROUP.to_owned(), "m-1".to_owned());
-    let evict = AdminRequest::Evict {
-        group: group.clone(),
-        member: member.clone(),
-    };
+    let evict = AdminRequest::Evict { group: group.clone(), member: member.clone() };
     world.admin(evict).expect("evicted");
     assert_eq!(world.status().members, 1);
     let refused = Outcome::Refused(CommandError::Evicted);
-    assert_eq!(
-        register_both_names(&mut world, 4),
-        [refused.clone(), refused]
-    );
+    assert_eq!(register_both_names(&mut world, 4), [refused.clone(), refused]);
     let admit = AdminRequest::Admit { group, member };
     world.admin(admit).expect("admitted");
     assert!(register_both_names(&mut world, 6).iter().all(admitted));

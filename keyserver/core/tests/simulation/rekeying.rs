@@ -7,11 +7,8 @@ use keyserver_core::state::command::{Rekey, RekeyReason};
 use crate::world::{GROUP, World, multicast, policy};
 
 fn rekey(world: &mut World, replace: bool) {
-    let request = AdminRequest::Rekey {
-        group: GROUP.to_owned(),
-        replace,
-        key_encryption_key: false,
-    };
+    let request =
+        AdminRequest::Rekey { group: GROUP.to_owned(), replace, key_encryption_key: false };
     world.admin(request).expect("a rekey");
 }
 
@@ -27,11 +24,7 @@ fn no_traffic_loss_over_twenty_key_lifetimes() {
         world.expects_traffic = true;
         world.advance(Duration::from_secs(20 * 20));
         for number in 1..=4 {
-            assert!(
-                world.member(number).rekeys.len() >= 20,
-                "{:?}",
-                world.member(number).rekeys
-            );
+            assert!(world.member(number).rekeys.len() >= 20, "{:?}", world.member(number).rekeys);
             assert_eq!(world.member(number).registrations, 1);
         }
         assert_eq!(world.rekey_senders.len(), 1, "only the primary rekeys");
@@ -75,11 +68,7 @@ fn rapid_triggered_rekeys_cause_no_traffic_loss() {
         rekey(&mut world, false);
         world.advance(Duration::from_millis(1_500));
         let now = world.now;
-        assert_ne!(
-            world.member(1).outbound_spi(now, 1),
-            before,
-            "the staged key became current"
-        );
+        assert_ne!(world.member(1).outbound_spi(now, 1), before, "the staged key became current");
     }
     for _ in 0..50 {
         rekey(&mut world, false);
@@ -148,9 +137,7 @@ fn staged_key_that_reaches_volume_limit_is_replaced() {
     // before the other members.
     let now = world.now;
     assert_eq!(world.member(2).outbound_spi(now, 1), Some(first));
-    let next = world
-        .member(1)
-        .outbound_spi(now + Duration::from_secs(2), 1);
+    let next = world.member(1).outbound_spi(now + Duration::from_secs(2), 1);
     let next = next.expect("the next key");
     world.member(1).used_traffic_keys = vec![next];
     world.reregister(1, 2);
@@ -185,11 +172,7 @@ fn kek_is_replaced_before_it_expires() {
     world.join(3);
     world.expects_traffic = true;
     let spi = |world: &mut World| {
-        world
-            .primary()
-            .state()
-            .group(1234)
-            .and_then(|g| g.rekey_sa.as_ref().map(|sa| sa.spi))
+        world.primary().state().group(1234).and_then(|g| g.rekey_sa.as_ref().map(|sa| sa.spi))
     };
     let before = spi(&mut world);
     world.advance(Duration::from_secs(280));
@@ -201,17 +184,9 @@ fn kek_is_replaced_before_it_expires() {
     world.advance(Duration::from_secs(15));
     assert_ne!(spi(&mut world), before);
     world.advance(Duration::from_secs(1_200));
-    assert!(
-        world
-            .members
-            .values()
-            .all(|member| member.registrations == 1)
-    );
-    let replaced = world
-        .rekeys()
-        .iter()
-        .filter(|rekey| rekey.reason == RekeyReason::KeyEncryptionKey)
-        .count();
+    assert!(world.members.values().all(|member| member.registrations == 1));
+    let replaced =
+        world.rekeys().iter().filter(|rekey| rekey.reason == RekeyReason::KeyEncryptionKey).count();
     assert!((4..=6).contains(&replaced), "{replaced}");
 }
 
@@ -238,9 +213,7 @@ fn multicast_sends_the_configured_copies_to_the_group_address() {
     let rekeys = world.rekeys().len() - 1;
     assert_eq!(copies.get(), 3 * rekeys);
     assert_eq!(
-        world
-            .primary()
-            .find_multicast_options("239.1.2.3".parse().expect("an address")),
+        world.primary().find_multicast_options("239.1.2.3".parse().expect("an address")),
         Some((8, None))
     );
 }

@@ -35,9 +35,7 @@ pub(crate) fn assert_nothing_is_used_twice(world: &World) {
         if let Some(message) = &rekey.message {
             let datagrams = message.datagrams.clone();
             assert!(
-                messages
-                    .insert((message.spi, message.message_id), datagrams)
-                    .is_none(),
+                messages.insert((message.spi, message.message_id), datagrams).is_none(),
                 "a Message ID was reused"
             );
         }
@@ -65,10 +63,8 @@ fn world_with_history() -> World {
     world.put_policy(&policy()).expect("accepted");
     world.join(5);
     world.advance(Duration::from_secs(30));
-    let request = AdminRequest::Evict {
-        group: GROUP.to_owned(),
-        member: "m-2.member.getvpn".to_owned(),
-    };
+    let request =
+        AdminRequest::Evict { group: GROUP.to_owned(), member: "m-2.member.getvpn".to_owned() };
     world.admin(request).expect("evicted");
     world.advance(Duration::from_secs(30));
     world
@@ -77,16 +73,10 @@ fn world_with_history() -> World {
 #[test]
 fn log_replay_is_deterministic_and_idempotent() {
     let world = world_with_history();
-    let commands: Vec<Command> = world
-        .log
-        .iter()
-        .map(|bytes| Command::decode(bytes).expect("a command"))
-        .collect();
+    let commands: Vec<Command> =
+        world.log.iter().map(|bytes| Command::decode(bytes).expect("a command")).collect();
     let mut state = State::new();
-    let outcomes: Vec<_> = commands
-        .iter()
-        .map(|command| state.apply(command))
-        .collect();
+    let outcomes: Vec<_> = commands.iter().map(|command| state.apply(command)).collect();
     assert_eq!(outcomes, world.outcomes);
     assert_eq!(&state, world.nodes[0].server.state());
     assert_eq!(&state, world.nodes[1].server.state());
@@ -100,11 +90,8 @@ fn log_replay_is_deterministic_and_idempotent() {
 #[test]
 fn a_snapshot_at_any_point_and_the_rest_of_the_log_give_the_same_state() {
     let world = world_with_history();
-    let commands: Vec<Command> = world
-        .log
-        .iter()
-        .map(|bytes| Command::decode(bytes).expect("a command"))
-        .collect();
+    let commands: Vec<Command> =
+        world.log.iter().map(|bytes| Command::decode(bytes).expect("a command")).collect();
     let mut whole = State::new();
     for (applied, command) in commands.iter().enumerate() {
         whole.apply(command);
@@ -120,10 +107,7 @@ fn a_snapshot_at_any_point_and_the_rest_of_the_log_give_the_same_state() {
 
 #[test]
 fn rejects_corrupt_snapshot_or_other_format_version() {
-    let snapshot = world_with_history().nodes[0]
-        .server
-        .encode_snapshot()
-        .expect("a snapshot");
+    let snapshot = world_with_history().nodes[0].server.encode_snapshot().expect("a snapshot");
     assert!(matches!(State::decode(&[]), Err(CodecError::Empty)));
     let version = snapshot[0];
     for other in [version - 1, version + 1] {
@@ -139,46 +123,22 @@ fn rejects_corrupt_snapshot_or_other_format_version() {
     assert!(State::decode(&snapshot[..snapshot.len() - 1]).is_err());
     let mut longer = snapshot;
     longer.push(0);
-    assert!(matches!(
-        State::decode(&longer),
-        Err(CodecError::Trailing(1))
-    ));
+    assert!(matches!(State::decode(&longer), Err(CodecError::Trailing(1))));
 }
 
 /// One step of a randomly generated test scenario.
 #[derive(Clone, Debug)]
 enum ScenarioStep {
-    Join {
-        member: u8,
-        node: usize,
-    },
-    Rekey {
-        replace: bool,
-        key_encryption_key: bool,
-    },
-    Evict {
-        member: u8,
-    },
-    Admit {
-        member: u8,
-    },
-    Elect {
-        node: usize,
-    },
-    Restart {
-        node: usize,
-    },
-    Wait {
-        milliseconds: u64,
-    },
-    LoseCommits {
-        milliseconds: u64,
-    },
+    Join { member: u8, node: usize },
+    Rekey { replace: bool, key_encryption_key: bool },
+    Evict { member: u8 },
+    Admit { member: u8 },
+    Elect { node: usize },
+    Restart { node: usize },
+    Wait { milliseconds: u64 },
+    LoseCommits { milliseconds: u64 },
     SplitBrain,
-    Offline {
-        member: u8,
-        online: bool,
-    },
+    Offline { member: u8, online: bool },
 }
 
 fn arbitrary_step() -> impl Strategy<Value = ScenarioStep> {
@@ -203,43 +163,21 @@ fn run_step(world: &mut World, step: &ScenarioStep) {
     let name = |member: u8| format!("m-{member}.member.getvpn");
     match *step {
         ScenarioStep::Join { member, node } => {
-            if world
-                .members
-                .values()
-                .any(|known| known.name == name(member))
-            {
+            if world.members.values().any(|known| known.name == name(member)) {
                 world.reregister(member, node);
             } else {
                 world.add_member(Member::new(member), node);
             }
         }
-        ScenarioStep::Rekey {
-            replace,
-            key_encryption_key,
-        } => {
-            submit(
-                world,
-                AdminRequest::Rekey {
-                    group,
-                    replace,
-                    key_encryption_key,
-                },
-            );
+        ScenarioStep::Rekey { replace, key_encryption_key } => {
+            submit(world, AdminRequest::Rekey { group, replace, key_encryption_key });
         }
-        ScenarioStep::Evict { member } => submit(
-            world,
-            AdminRequest::Evict {
-                group,
-                member: name(member),
-            },
-        ),
-        ScenarioStep::Admit { member } => submit(
-            world,
-            AdminRequest::Admit {
-                group,
-                member: name(member),
-            },
-        ),
+        ScenarioStep::Evict { member } => {
+            submit(world, AdminRequest::Evict { group, member: name(member) })
+        }
+        ScenarioStep::Admit { member } => {
+            submit(world, AdminRequest::Admit { group, member: name(member) })
+        }
         ScenarioStep::Elect { node } => world.elect(Some(node)),
         ScenarioStep::Restart { node } => {
             world.kill(node);
@@ -256,11 +194,7 @@ fn run_step(world: &mut World, step: &ScenarioStep) {
             world.force_primary(other);
         }
         ScenarioStep::Offline { member, online } => {
-            if world
-                .members
-                .values()
-                .any(|known| known.name == name(member))
-            {
+            if world.members.values().any(|known| known.name == name(member)) {
                 world.member(member).online = online;
             }
         }

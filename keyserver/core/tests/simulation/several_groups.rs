@@ -47,9 +47,7 @@ fn group_summary(
 fn rekeying_or_deleting_one_group_leaves_the_others_as_they_are() {
     let mut world = World::new(3, 80);
     for number in 0..3 {
-        world
-            .put_policy(&numbered_policy(number))
-            .expect("accepted");
+        world.put_policy(&numbered_policy(number)).expect("accepted");
     }
     for number in 0..3_u8 {
         let mut member = Member::new(number + 1);
@@ -57,39 +55,19 @@ fn rekeying_or_deleting_one_group_leaves_the_others_as_they_are() {
         world.add_member(member, usize::from(number));
     }
     world.settle();
-    let before = [
-        group_summary(&mut world, "first"),
-        group_summary(&mut world, "third"),
-    ];
+    let before = [group_summary(&mut world, "first"), group_summary(&mut world, "third")];
     let second = group_summary(&mut world, "second");
-    let request = AdminRequest::Rekey {
-        group: "second".to_owned(),
-        replace: true,
-        key_encryption_key: true,
-    };
+    let request =
+        AdminRequest::Rekey { group: "second".to_owned(), replace: true, key_encryption_key: true };
     world.admin(request).expect("a rekey");
     world.advance(Duration::from_secs(5));
     assert_ne!(group_summary(&mut world, "second"), second);
-    assert_eq!(
-        [
-            group_summary(&mut world, "first"),
-            group_summary(&mut world, "third")
-        ],
-        before
-    );
-    let request = AdminRequest::DeleteGroup {
-        group: "second".to_owned(),
-    };
+    assert_eq!([group_summary(&mut world, "first"), group_summary(&mut world, "third")], before);
+    let request = AdminRequest::DeleteGroup { group: "second".to_owned() };
     world.admin(request).expect("deleted");
     world.advance(Duration::from_secs(5));
     assert_eq!(world.primary().group_names(), ["first", "third"]);
-    assert_eq!(
-        [
-            group_summary(&mut world, "first"),
-            group_summary(&mut world, "third")
-        ],
-        before
-    );
+    assert_eq!([group_summary(&mut world, "first"), group_summary(&mut world, "third")], before);
     for number in [1, 3] {
         assert_eq!(world.member(number).registrations, 1);
         assert!(world.member(number).rekeys.is_empty());
@@ -102,10 +80,8 @@ fn authorization_is_per_group() {
     let mut world = World::new(1, 81);
     for (number, member) in [(0, "m-1.*"), (1, "m-2.*")] {
         let mut policy = numbered_policy(number);
-        policy.authorization.identities = vec![IdentityPattern {
-            kind: IdentityKind::Fqdn,
-            value: member.to_owned(),
-        }];
+        policy.authorization.identities =
+            vec![IdentityPattern { kind: IdentityKind::Fqdn, value: member.to_owned() }];
         world.put_policy(&policy).expect("accepted");
     }
     let before = group_summary(&mut world, "second");
@@ -113,10 +89,7 @@ fn authorization_is_per_group() {
     member.group = 101;
     world.add_member(member, 0);
     world.settle();
-    assert_eq!(
-        world.member(1).rejection,
-        Some(RegistrationRejection::AuthorizationFailed)
-    );
+    assert_eq!(world.member(1).rejection, Some(RegistrationRejection::AuthorizationFailed));
     assert!(world.member(1).keys.is_empty());
     assert!(world.audit.iter().any(|event| matches!(event,
         AuditEvent::RegistrationDenied { group, identity, cause: RejectionCause::Identity, .. }
@@ -125,11 +98,7 @@ fn authorization_is_per_group() {
     world.member(1).group = 100;
     world.reregister(1, 0);
     world.settle();
-    assert_eq!(
-        world.member(1).registrations,
-        1,
-        "the member should be able to join its own group"
-    );
+    assert_eq!(world.member(1).registrations, 1, "the member should be able to join its own group");
 }
 
 #[test]
@@ -137,20 +106,14 @@ fn psk_identity_pattern_rejects_certificate() {
     let mut world = World::new(1, 82);
     let mut policy = policy();
     for (kind, by_certificate) in [
-        (
-            IdentityKind::FqdnByPreSharedKey,
-            Err(RejectionCause::Identity),
-        ),
+        (IdentityKind::FqdnByPreSharedKey, Err(RejectionCause::Identity)),
         (IdentityKind::Fqdn, Ok(())),
     ] {
         let value = "m-*.member.getvpn".to_owned();
         policy.authorization.identities = vec![IdentityPattern { kind, value }];
         world.put_policy(&policy).expect("accepted");
         world.settle();
-        assert_eq!(
-            world.authorise_with_certificate(1, CertificateName::Host),
-            by_certificate
-        );
+        assert_eq!(world.authorise_with_certificate(1, CertificateName::Host), by_certificate);
         world.add_member(Member::new(2), 0);
         world.settle();
         assert_eq!(

@@ -27,8 +27,7 @@ fn assert_all_agree(world: &World) -> String {
     let keys = signing_key_per_node(world);
     let (label, fingerprint) = keys[0].clone().expect("a key");
     assert!(
-        keys.iter()
-            .all(|key| key.as_ref() == Some(&(label.clone(), fingerprint.clone()))),
+        keys.iter().all(|key| key.as_ref() == Some(&(label.clone(), fingerprint.clone()))),
         "{keys:?}"
     );
     fingerprint
@@ -42,11 +41,7 @@ fn primary_generates_signing_key_and_replicates_it() {
     world.put_policy(&policy()).expect("accepted");
     world.settle();
     assert_all_agree(&world);
-    assert_eq!(
-        world.signing_key_requesters,
-        [0],
-        "only the primary should generate a key"
-    );
+    assert_eq!(world.signing_key_requesters, [0], "only the primary should generate a key");
 }
 
 // GET VPN rows 197, 199
@@ -106,10 +101,7 @@ fn rejects_different_key_with_same_label() {
         private_key,
         overwrite: false,
     };
-    assert_eq!(
-        world.admin(request),
-        Err(AdminError::Rejected(CommandError::SigningKeyConflict))
-    );
+    assert_eq!(world.admin(request), Err(AdminError::Rejected(CommandError::SigningKeyConflict)));
     world.advance(Duration::from_secs(60));
     assert_eq!(assert_all_agree(&world), original);
 }
@@ -155,11 +147,7 @@ fn new_signing_key_activates_only_after_all_members_have_it() {
     world.admin(request).expect("the key import succeeds");
     world.advance(Duration::from_secs(5));
     let mid_rotation = ("rekey".to_owned(), Some("second".to_owned()));
-    assert_eq!(
-        labels(&mut world),
-        mid_rotation,
-        "the old signing key should still be active"
-    );
+    assert_eq!(labels(&mut world), mid_rotation, "the old signing key should still be active");
     // A member that joins now receives the next signing key at registration.
     world.add_member(Member::new(6), 1);
     world.settle();
@@ -202,10 +190,7 @@ fn multicast_rotation_completes_when_older_traffic_keys_expire() {
     let held: Vec<_> = world.member(1).keys.keys().copied().collect();
     let request = rotation_request(&mut world, "second");
     world.admin(request).expect("the key import succeeds");
-    while held
-        .iter()
-        .any(|spi| world.member(1).keys.contains_key(spi))
-    {
+    while held.iter().any(|spi| world.member(1).keys.contains_key(spi)) {
         assert_eq!(labels(&mut world).0, "rekey");
         world.advance(Duration::from_secs(1));
     }
@@ -253,10 +238,7 @@ fn rotation_is_atomic_across_primary_failure() {
         world.commit_budget = entries;
         world.submit_admin(0, request);
         world.settle();
-        assert_eq!(
-            world.commit_budget, 0,
-            "the rotation should have used all allowed commits"
-        );
+        assert_eq!(world.commit_budget, 0, "the rotation should have used all allowed commits");
         world.kill(0);
         world.commit_budget = usize::MAX;
         world.elect(Some(1));
@@ -279,10 +261,7 @@ fn rotation_is_atomic_across_primary_failure() {
         }
         let before = world.member(1).rekeys.len();
         world.advance(Duration::from_secs(25));
-        assert!(
-            world.member(1).rekeys.len() > before,
-            "rekeys should continue"
-        );
+        assert!(world.member(1).rekeys.len() > before, "rekeys should continue");
         assert_no_rekey_was_rejected(&world);
     }
 }

@@ -38,10 +38,7 @@ fn rejection_cause(policy: &GroupPolicy, capabilities: &[Proposal]) -> Option<Re
     });
     let cause = causes.next_back();
     let member = world.member(1);
-    assert_eq!(
-        member.rejection,
-        cause.map(|_| RegistrationRejection::NoProposalChosen)
-    );
+    assert_eq!(member.rejection, cause.map(|_| RegistrationRejection::NoProposalChosen));
     assert_eq!(member.keys.is_empty(), cause.is_some());
     cause
 }
@@ -51,22 +48,13 @@ fn rejects_third_party_member_if_policy_needs_private_attributes() {
     assert_eq!(rejection_cause(&standard_policy(), &[]), None);
     let mut in_udp = standard_policy();
     in_udp.security_associations[0].encapsulation = Encapsulation::Udp;
-    assert_eq!(
-        rejection_cause(&in_udp, &[]),
-        Some(RejectionCause::Encapsulation)
-    );
+    assert_eq!(rejection_cause(&in_udp, &[]), Some(RejectionCause::Encapsulation));
     let mut timed = standard_policy();
     timed.security_associations[0].anti_replay = AntiReplay::TimeBased { window_ms: 5_000 };
-    assert_eq!(
-        rejection_cause(&timed, &[]),
-        Some(RejectionCause::AntiReplay)
-    );
+    assert_eq!(rejection_cause(&timed, &[]), Some(RejectionCause::AntiReplay));
     let mut unicast = standard_policy();
     unicast.rekey.transport = policy().rekey.transport;
-    assert_eq!(
-        rejection_cause(&unicast, &[]),
-        Some(RejectionCause::RekeyTransport)
-    );
+    assert_eq!(rejection_cause(&unicast, &[]), Some(RejectionCause::RekeyTransport));
 }
 
 #[test]
@@ -81,9 +69,7 @@ fn rejects_third_party_member_if_selectors_are_inexact() {
     let rule = &mut ports.security_associations[0].rules[0];
     (rule.protocol, rule.destination_ports) = (Some(6), vec![(80, 90)]);
     assert_eq!(rejection_cause(&ports, &[]), None);
-    ports.security_associations[0].rules[0]
-        .destination_ports
-        .push((443, 443));
+    ports.security_associations[0].rules[0].destination_ports.push((443, 443));
     assert_eq!(rejection_cause(&ports, &[]), Some(RejectionCause::Rules));
 }
 
@@ -95,14 +81,8 @@ fn rejects_member_with_non_numeric_group_id() {
     member.group_name = Some(gikev2::wire::Identification::from_key_id(b"voice"));
     world.add_member(member, 0);
     world.settle();
-    assert_eq!(
-        world.member(1).rejection,
-        Some(RegistrationRejection::InvalidGroupId)
-    );
-    assert_eq!(
-        world.last_rejection(),
-        Some(("KeyID:voice", RejectionCause::NonNumericGroupId))
-    );
+    assert_eq!(world.member(1).rejection, Some(RegistrationRejection::InvalidGroupId));
+    assert_eq!(world.last_rejection(), Some(("KeyID:voice", RejectionCause::NonNumericGroupId)));
 }
 
 #[test]
@@ -115,10 +95,7 @@ fn capabilities_must_include_every_group_algorithm() {
         Proposal::new(
             1,
             ProtocolId::ESP,
-            vec![
-                gcm(256),
-                Transform::new_sequence_numbers(SequenceNumbersId::UNSPECIFIED_32),
-            ],
+            vec![gcm(256), Transform::new_sequence_numbers(SequenceNumbersId::UNSPECIFIED_32)],
         ),
         Proposal::new(
             1,
@@ -133,10 +110,7 @@ fn capabilities_must_include_every_group_algorithm() {
     assert_eq!(rejection_cause(&standard_policy(), &supported), None);
     let others = [
         (0, gcm(128)),
-        (
-            0,
-            Transform::new_sequence_numbers(SequenceNumbersId::SEQUENTIAL_32),
-        ),
+        (0, Transform::new_sequence_numbers(SequenceNumbersId::SEQUENTIAL_32)),
         (1, gcm(128)),
         (1, Transform::new_key_wrap(KeyWrapId::KW_5649_128)),
         (1, signature(SignatureAlgorithm::EcdsaSha256)),
@@ -145,19 +119,11 @@ fn capabilities_must_include_every_group_algorithm() {
         let mut unsupported = supported.clone();
         let transforms = &mut unsupported[proposal].transforms;
         let same_type = |it: &&mut Transform| it.transform_type == other.transform_type;
-        *transforms
-            .iter_mut()
-            .find(same_type)
-            .expect("a transform of the same type") = other.clone();
+        *transforms.iter_mut().find(same_type).expect("a transform of the same type") =
+            other.clone();
         let cause = Some(RejectionCause::Capabilities);
-        assert_eq!(
-            rejection_cause(&standard_policy(), &unsupported),
-            cause,
-            "{other:?}"
-        );
-        unsupported[proposal]
-            .transforms
-            .push(supported[proposal].transforms[0].clone());
+        assert_eq!(rejection_cause(&standard_policy(), &unsupported), cause, "{other:?}");
+        unsupported[proposal].transforms.push(supported[proposal].transforms[0].clone());
         if other.transform_type == TransformType::ENCRYPTION {
             assert_eq!(
                 rejection_cause(&standard_policy(), &unsupported),

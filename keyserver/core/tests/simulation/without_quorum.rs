@@ -59,28 +59,18 @@ fn minority_registers_members_with_committed_keys_only() {
     let theirs = world.member(1).outbound_spi(now, 1).expect("a key");
     assert!(world.member(1).can_decrypt(now, ours) && world.member(6).can_decrypt(now, theirs));
     let node_status = world.nodes[3].server.group_status(now, GROUP);
-    assert_eq!(
-        node_status.map(|status| status.members_without_quorum),
-        Some(1)
-    );
+    assert_eq!(node_status.map(|status| status.members_without_quorum), Some(1));
 
     // After three key lifetimes, the majority has new keys. The minority only has expired keys and
     // must reject registrations.
     let rekeys = world.rekeys().len();
     world.advance(Duration::from_secs(60));
     assert!(world.rekeys().len() >= rekeys + 3);
-    assert_eq!(
-        world.nodes[3].server.state(),
-        &state,
-        "the minority's state should not change"
-    );
+    assert_eq!(world.nodes[3].server.state(), &state, "the minority's state should not change");
     assert_eq!(*world.nodes[3].server.role(), Role::NoQuorum);
     world.add_member(Member::new(7), 4);
     retry_after_rejection(&mut world, 7, 4);
-    assert_eq!(
-        world.member(7).rejection,
-        Some(RegistrationRejection::RegistrationFailed)
-    );
+    assert_eq!(world.member(7).rejection, Some(RegistrationRejection::RegistrationFailed));
 
     // After the partition heals, the key server deletes the IKE SA, which makes the member
     // re-register.
@@ -99,10 +89,7 @@ fn restored_quorum_closes_ike_sa_and_is_audited() {
     world.add_member(Member::new(6), 3);
     retry_after_rejection(&mut world, 6, 3);
     world.advance(Duration::from_secs(9));
-    assert!(
-        !world.member(6).ike_sa_closed,
-        "the IKE SA should stay up until the quorum returns"
-    );
+    assert!(!world.member(6).ike_sa_closed, "the IKE SA should stay up until the quorum returns");
     world.heal_partition();
     world.advance(Duration::from_secs(1));
     assert!(world.member(6).ike_sa_closed);
@@ -112,10 +99,7 @@ fn restored_quorum_closes_ike_sa_and_is_audited() {
         first(|event| matches!(event, AuditEvent::RegisteredWithoutQuorum { .. })),
         first(|event| matches!(event, AuditEvent::QuorumRestored { .. })),
     ];
-    assert!(
-        positions[0].is_some() && positions.is_sorted(),
-        "{positions:?}"
-    );
+    assert!(positions[0].is_some() && positions.is_sorted(), "{positions:?}");
 }
 
 #[test]
@@ -165,17 +149,11 @@ fn sender_ids_are_unique_per_key_across_partitions_and_restarts() {
         degraded_count += u32::from(role == Role::NoQuorum);
         for spi in member.keys.keys() {
             for id in &member.sender_ids {
-                assert!(
-                    granted.insert((*spi, *id)),
-                    "round {round}: Sender-ID {id} was reused"
-                );
+                assert!(granted.insert((*spi, *id)), "round {round}: Sender-ID {id} was reused");
             }
         }
     }
-    assert!(
-        degraded_count > 30,
-        "{degraded_count} registrations without a quorum"
-    );
+    assert!(degraded_count > 30, "{degraded_count} registrations without a quorum");
 }
 
 #[test]
@@ -184,10 +162,8 @@ fn eviction_by_majority_applies_to_member_registered_with_minority() {
     world.reregister(2, 3);
     retry_after_rejection(&mut world, 2, 3);
     assert_eq!(world.member(2).registrations, 2);
-    let evict = |member: &str| AdminRequest::Evict {
-        group: GROUP.to_owned(),
-        member: member.to_owned(),
-    };
+    let evict =
+        |member: &str| AdminRequest::Evict { group: GROUP.to_owned(), member: member.to_owned() };
     world.admin(evict("m-2.member.getvpn")).expect("evicted");
     world.advance(Duration::from_secs(3));
     let now = world.now;
@@ -197,23 +173,15 @@ fn eviction_by_majority_applies_to_member_registered_with_minority() {
     world.advance(Duration::from_secs(1));
     world.reregister(2, 3);
     world.settle();
-    assert_eq!(
-        world.member(2).rejection,
-        Some(RegistrationRejection::AuthorizationFailed)
-    );
+    assert_eq!(world.member(2).rejection, Some(RegistrationRejection::AuthorizationFailed));
     // The minority also rejects a member that was evicted before the partition.
     world.partition(&[3, 4]);
     world.advance(QUORUM_LOSS_WAIT);
     world.reregister(2, 4);
     world.settle();
-    assert_eq!(
-        world.member(2).rejection,
-        Some(RegistrationRejection::AuthorizationFailed)
-    );
+    assert_eq!(world.member(2).rejection, Some(RegistrationRejection::AuthorizationFailed));
     let (now, request) = (world.now, evict("m-1.member.getvpn"));
-    let result = world.nodes[3]
-        .server
-        .handle_admin_request(now, request, &mut world.entropy);
+    let result = world.nodes[3].server.handle_admin_request(now, request, &mut world.entropy);
     assert_eq!(result, Err(AdminError::NoQuorum));
 }
 
@@ -230,10 +198,7 @@ fn degraded_registration_requires_policy_and_quorum_loss_timeout() {
         world.advance(Duration::from_secs(2));
         world.add_member(Member::new(4), 2);
         retry_after_rejection(&mut world, 4, 2);
-        assert_eq!(
-            world.member(4).rejection,
-            Some(RegistrationRejection::RegistrationFailed)
-        );
+        assert_eq!(world.member(4).rejection, Some(RegistrationRejection::RegistrationFailed));
         world.advance(QUORUM_LOSS_WAIT);
         world.reregister(4, 2);
         world.settle();
@@ -260,10 +225,7 @@ fn rejects_second_degraded_registration_on_same_ike_sa() {
     world.member(6).initiator = Some(initiator);
     world.settle();
     let member = world.member(6);
-    assert_eq!(
-        member.rejection,
-        Some(RegistrationRejection::RegistrationFailed)
-    );
+    assert_eq!(member.rejection, Some(RegistrationRejection::RegistrationFailed));
     assert_eq!(member.registrations, 1);
 }
 
@@ -282,10 +244,7 @@ fn key_server_started_without_quorum_does_not_grant_expired_keys() {
     world.add_member(receiver, 3);
     retry_after_rejection(&mut world, 6, 3);
     let member = world.member(6);
-    assert_eq!(
-        member.rejection,
-        Some(RegistrationRejection::RegistrationFailed)
-    );
+    assert_eq!(member.rejection, Some(RegistrationRejection::RegistrationFailed));
     assert!(member.keys.is_empty());
 }
 
@@ -303,17 +262,10 @@ fn first_attempt_is_rejected_so_member_finds_key_server_with_quorum() {
         assert_eq!(rejection, Some(RegistrationRejection::RegistrationFailed));
         world.reregister(number, 0);
         world.settle();
-        assert_eq!(
-            world.member(number).rekey_sas,
-            1,
-            "the member should have a Rekey SA"
-        );
+        assert_eq!(world.member(number).rekey_sas, 1, "the member should have a Rekey SA");
     }
     let node_status = world.nodes[3].server.group_status(world.now, GROUP);
-    assert_eq!(
-        node_status.map(|status| status.members_without_quorum),
-        Some(0)
-    );
+    assert_eq!(node_status.map(|status| status.members_without_quorum), Some(0));
 }
 
 #[test]
@@ -340,10 +292,7 @@ fn crash_looping_member_does_not_exhaust_ike_sas() {
     retry_after_rejection(&mut world, 3, 2);
     assert_eq!(world.member(3).registrations, 1);
     let node_status = world.nodes[2].server.group_status(world.now, GROUP);
-    assert_eq!(
-        node_status.map(|status| status.members_without_quorum),
-        Some(2)
-    );
+    assert_eq!(node_status.map(|status| status.members_without_quorum), Some(2));
 }
 
 #[test]
@@ -383,9 +332,6 @@ fn two_to_eight_key_servers_survive_the_loss_of_one() {
         assert_eq!(world.member(5).registrations, 1, "with {count} key servers");
         let now = world.now;
         let spi = world.member(5).outbound_spi(now, 1).expect("a key");
-        assert!(
-            world.member(1).can_decrypt(now, spi),
-            "with {count} key servers"
-        );
+        assert!(world.member(1).can_decrypt(now, spi), "with {count} key servers");
     }
 }

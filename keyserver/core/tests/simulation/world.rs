@@ -95,15 +95,7 @@ pub(crate) struct World {
 }
 
 pub(crate) fn server_address(node: usize) -> SocketAddr {
-    SocketAddr::from((
-        [
-            172,
-            20,
-            u8::try_from(node).expect("the node index fits in u8"),
-            2,
-        ],
-        848,
-    ))
+    SocketAddr::from(([172, 20, u8::try_from(node).expect("the node index fits in u8"), 2], 848))
 }
 
 impl World {
@@ -132,12 +124,7 @@ impl World {
         };
         for node in 0..nodes {
             let server = world.build_key_server(node, State::new());
-            world.nodes.push(Node {
-                server,
-                up: true,
-                applied: 0,
-                receives_log: true,
-            });
+            world.nodes.push(Node { server, up: true, applied: 0, receives_log: true });
         }
         world.elect(Some(0));
         world
@@ -173,12 +160,7 @@ impl World {
     pub(crate) fn add_key_server(&mut self) -> usize {
         let number = self.nodes.len();
         let server = self.build_key_server(number, State::new());
-        self.nodes.push(Node {
-            server,
-            up: true,
-            applied: 0,
-            receives_log: false,
-        });
+        self.nodes.push(Node { server, up: true, applied: 0, receives_log: false });
         let leader = self.leader;
         self.elect(leader);
         number
@@ -190,9 +172,7 @@ impl World {
         for index in 0..self.nodes.len() {
             let role = match leader {
                 Some(leader) if leader == index => Role::Primary,
-                Some(leader) => Role::Secondary {
-                    primary: Some(format!("ks-{leader}")),
-                },
+                Some(leader) => Role::Secondary { primary: Some(format!("ks-{leader}")) },
                 None => Role::NoQuorum,
             };
             let node = &mut self.nodes[index];
@@ -224,9 +204,7 @@ impl World {
 
     /// Reconnects all partitioned key servers.
     pub(crate) fn heal_partition(&mut self) {
-        self.nodes
-            .iter_mut()
-            .for_each(|node| node.receives_log = true);
+        self.nodes.iter_mut().for_each(|node| node.receives_log = true);
         let leader = self.leader;
         self.elect(leader);
     }
@@ -238,10 +216,7 @@ impl World {
     /// Restarts a stopped key server from a snapshot of its applied state. The key server then
     /// catches up from the log.
     pub(crate) fn restart(&mut self, node: usize) {
-        let snapshot = self.nodes[node]
-            .server
-            .encode_snapshot()
-            .expect("a snapshot");
+        let snapshot = self.nodes[node].server.encode_snapshot().expect("a snapshot");
         let state = State::decode(&snapshot).expect("a snapshot can be read");
         assert_eq!(&state, self.nodes[node].server.state());
         let server = self.build_key_server(node, state);
@@ -273,9 +248,7 @@ impl World {
     pub(crate) fn admin(&mut self, request: AdminRequest) -> Result<AdminResponse, AdminError> {
         let (leader, now) = (self.leader.expect("a primary"), self.now);
         let ticket =
-            self.nodes[leader]
-                .server
-                .handle_admin_request(now, request, &mut self.entropy)?;
+            self.nodes[leader].server.handle_admin_request(now, request, &mut self.entropy)?;
         for _ in 0..100 {
             self.settle();
             while let Some((response_ticket, response)) =
@@ -302,9 +275,7 @@ impl World {
         }
         self.settle();
         assert!(
-            self.members
-                .values()
-                .all(|member| member.registrations == 1),
+            self.members.values().all(|member| member.registrations == 1),
             "all members should be registered"
         );
     }
@@ -331,9 +302,7 @@ impl World {
     }
 
     pub(crate) fn member(&mut self, number: u8) -> &mut Member {
-        self.members
-            .get_mut(&IpAddr::from([10, 1, number, 2]))
-            .expect("a member")
+        self.members.get_mut(&IpAddr::from([10, 1, number, 2])).expect("a member")
     }
 
     pub(crate) fn reregister(&mut self, number: u8, node: usize) {
@@ -353,9 +322,7 @@ impl World {
     pub(crate) fn submit_admin(&mut self, node: usize, request: AdminRequest) {
         // Ignore errors, because a rejected request shows up in the test's later assertions.
         let _result =
-            self.nodes[node]
-                .server
-                .handle_admin_request(self.now, request, &mut self.entropy);
+            self.nodes[node].server.handle_admin_request(self.now, request, &mut self.entropy);
     }
 
     /// Makes one key server act as primary without changing the roles of the other key servers.
@@ -376,10 +343,7 @@ impl World {
         for (bytes, outcome) in self.log.iter().zip(&self.outcomes) {
             let command = Command::decode(bytes).expect("a command");
             if let Some(first) = seen.insert(command.key, bytes) {
-                assert!(
-                    first == bytes,
-                    "commands with the same idempotency key must be identical"
-                );
+                assert!(first == bytes, "commands with the same idempotency key must be identical");
             } else if let (Outcome::Rekeyed { .. }, Action::Rekey(rekey)) =
                 (outcome, command.action)
             {

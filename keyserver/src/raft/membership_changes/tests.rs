@@ -3,11 +3,7 @@
 use super::*;
 
 fn node(name: &str, priority: u8) -> KeyServerNode {
-    KeyServerNode {
-        name: name.to_owned(),
-        priority,
-        ..KeyServerNode::default()
-    }
+    KeyServerNode { name: name.to_owned(), priority, ..KeyServerNode::default() }
 }
 
 fn hello(id: NodeId, name: &str) -> IdentityResponse {
@@ -26,12 +22,8 @@ fn healthy_cluster(count: u64, voters: u64) -> ClusterView {
     ClusterView {
         own_id: 1,
         voters: (1..=voters).collect(),
-        nodes: (1..=count)
-            .map(|id| (id, node(&format!("ks-{id}"), 100)))
-            .collect(),
-        responses: (1..=count)
-            .map(|id| hello(id, &format!("ks-{id}")))
-            .collect(),
+        nodes: (1..=count).map(|id| (id, node(&format!("ks-{id}"), 100))).collect(),
+        responses: (1..=count).map(|id| hello(id, &format!("ks-{id}"))).collect(),
         caught_up: (1..=count).collect(),
         voter_replacement: Duration::from_secs(30),
         ..ClusterView::default()
@@ -73,10 +65,7 @@ fn a_lost_volume_is_replaced_by_name_after_its_successor_caught_up() {
     view.caught_up.insert(33);
     assert_eq!(
         next_membership_change(&view),
-        Some(MembershipStep::ReplaceVoter {
-            lost: 3,
-            successor: 33
-        })
+        Some(MembershipStep::ReplaceVoter { lost: 3, successor: 33 })
     );
 }
 
@@ -101,20 +90,14 @@ fn unreachable_voter_is_replaced_by_learner() {
     view.unreachable_for.insert(2, Duration::from_secs(29));
     assert_eq!(next_membership_change(&view), None);
     view.unreachable_for.insert(2, Duration::from_secs(30));
-    assert_eq!(
-        next_membership_change(&view),
-        Some(MembershipStep::SetVoters([1, 3, 4].into()))
-    );
+    assert_eq!(next_membership_change(&view), Some(MembershipStep::SetVoters([1, 3, 4].into())));
 }
 
 #[test]
 fn joint_consensus_is_finished_first() {
     let mut view = healthy_cluster(4, 3);
     view.joint = true;
-    assert_eq!(
-        next_membership_change(&view),
-        Some(MembershipStep::FinishJoint)
-    );
+    assert_eq!(next_membership_change(&view), Some(MembershipStep::FinishJoint));
 }
 
 /// Applies `step` to `view` as Raft would.
@@ -124,11 +107,7 @@ fn apply_step(view: &mut ClusterView, step: MembershipStep) {
         MembershipStep::Remove(id) => drop(view.nodes.remove(&id)),
         MembershipStep::Retire(retired) => {
             for (id, node) in &mut view.nodes {
-                node.retired = if *id == view.own_id {
-                    retired.clone()
-                } else {
-                    Vec::new()
-                };
+                node.retired = if *id == view.own_id { retired.clone() } else { Vec::new() };
             }
         }
         other => panic!("unexpected step during a removal: {other:?}"),
@@ -158,11 +137,7 @@ fn removed_node_rejoins_only_with_empty_data_directory() {
     while let Some(step) = next_removal_step(&view, "ks-4").expect("no obstacle") {
         apply_step(&mut view, step);
     }
-    assert_eq!(
-        next_membership_change(&view),
-        None,
-        "a removed node must not be added again"
-    );
+    assert_eq!(next_membership_change(&view), None, "a removed node must not be added again");
     view.responses[3] = hello(44, "ks-4");
     assert_eq!(
         next_membership_change(&view),
@@ -173,10 +148,7 @@ fn removed_node_rejoins_only_with_empty_data_directory() {
 #[test]
 fn retired_list_survives_leader_change() {
     let mut view = healthy_cluster(4, 3);
-    let retired = vec![RemovedNode {
-        node_id: 9,
-        name: "ks-9".to_owned(),
-    }];
+    let retired = vec![RemovedNode { node_id: 9, name: "ks-9".to_owned() }];
     view.nodes.get_mut(&2).expect("a member").retired = retired.clone();
     let step = next_membership_change(&view).expect("the new leader records it");
     assert_eq!(step, MembershipStep::Retire(retired.clone()));
@@ -193,16 +165,10 @@ fn retired_list_survives_leader_change() {
 #[test]
 fn removal_is_blocked_for_leader_and_without_majority() {
     let mut view = healthy_cluster(3, 3);
-    assert_eq!(
-        next_removal_step(&view, "ks-1"),
-        Err(RemovalBlocker::IsLeader)
-    );
+    assert_eq!(next_removal_step(&view, "ks-1"), Err(RemovalBlocker::IsLeader));
     assert_eq!(next_removal_step(&view, "ks-7"), Ok(None));
     view.responses.truncate(1);
-    assert_eq!(
-        next_removal_step(&view, "ks-3"),
-        Err(RemovalBlocker::NoMajority)
-    );
+    assert_eq!(next_removal_step(&view, "ks-3"), Err(RemovalBlocker::NoMajority));
 }
 
 #[test]

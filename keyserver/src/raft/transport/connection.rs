@@ -143,10 +143,7 @@ impl Connection {
         let bytes = frame::encode(&frame).map_err(|error| CallError::Closed(error.to_string()))?;
         let (sender, response) = oneshot::channel();
         lock(&self.shared.pending).insert(id, sender);
-        let _guard = PendingRequestGuard {
-            shared: &self.shared,
-            id,
-        };
+        let _guard = PendingRequestGuard { shared: &self.shared, id };
         lock(&self.shared.awaiting_response_since).get_or_insert_with(runtime::clock::now);
         let closed = || CallError::Closed(self.shared.close_reason());
         // Check after inserting the request, because closing fails only those that are pending.
@@ -155,10 +152,7 @@ impl Connection {
         }
         let exchange = async {
             self.queue.send(bytes).await.map_err(|_| closed())?;
-            response
-                .await
-                .map_err(|_| closed())?
-                .map_err(CallError::Rejected)
+            response.await.map_err(|_| closed())?.map_err(CallError::Rejected)
         };
         let result = tokio::time::timeout(timeout, exchange).await;
         result.unwrap_or_else(|_| {
@@ -242,21 +236,10 @@ mod tests {
     async fn a_request_just_after_closing_does_not_wait_for_its_timeout() {
         // The connection's task has failed the pending requests, but still holds the queue.
         let (queue, _outgoing) = mpsc::channel(1);
-        let connection = Connection {
-            queue,
-            shared: Arc::default(),
-        };
+        let connection = Connection { queue, shared: Arc::default() };
         connection.close("expired");
-        let identity = NodeIdentity {
-            node_id: 1,
-            incarnation: None,
-        };
-        let call = connection.call(
-            identity,
-            2,
-            PeerRequest::Hello(None),
-            Duration::from_secs(60),
-        );
+        let identity = NodeIdentity { node_id: 1, incarnation: None };
+        let call = connection.call(identity, 2, PeerRequest::Hello(None), Duration::from_secs(60));
         let error = call.await.err().map(|error| error.to_string());
         assert_eq!(error.as_deref(), Some("the connection was closed: expired"));
     }

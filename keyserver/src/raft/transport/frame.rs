@@ -50,13 +50,7 @@ pub(crate) struct Frame {
 impl Frame {
     /// Creates a frame sent by the node with the given `identity`.
     pub(crate) fn new(identity: NodeIdentity, target: NodeId, id: u64, body: Body) -> Self {
-        Self {
-            incarnation: identity.incarnation,
-            sender: identity.node_id,
-            target,
-            id,
-            body,
-        }
+        Self { incarnation: identity.incarnation, sender: identity.node_id, target, id, body }
     }
 }
 
@@ -288,9 +282,7 @@ async fn read_body<R: AsyncRead + Unpin>(
         let mut larger = Zeroizing::new(Vec::with_capacity(next));
         larger.extend_from_slice(&bytes);
         larger.resize(next, 0);
-        reader
-            .read_exact(larger.get_mut(filled..).unwrap_or_default())
-            .await?;
+        reader.read_exact(larger.get_mut(filled..).unwrap_or_default()).await?;
         bytes = larger;
     }
     Ok(bytes)
@@ -332,29 +324,15 @@ mod tests {
             sender: 1,
             target: ANY_NODE,
             id: 9,
-            body: Body::Request(Box::new(PeerRequest::Propose(CommandBytes::new(vec![
-                5;
-                40
-            ])))),
+            body: Body::Request(Box::new(PeerRequest::Propose(CommandBytes::new(vec![5; 40])))),
         }
     }
 
     /// Returns a sample of every message type.
     fn sample_messages() -> Vec<Body> {
-        let position = |index| {
-            LogId::new(
-                CommittedLeaderId {
-                    term: 2,
-                    node_id: 3,
-                },
-                index,
-            )
-        };
+        let position = |index| LogId::new(CommittedLeaderId { term: 2, node_id: 3 }, index);
         let vote = Vote::new(4, 5);
-        let node = KeyServerNode {
-            name: "ks-0".to_owned(),
-            ..KeyServerNode::default()
-        };
+        let node = KeyServerNode { name: "ks-0".to_owned(), ..KeyServerNode::default() };
         let nodes = BTreeMap::from([(6, node.clone())]);
         let membership = Membership::new(vec![BTreeSet::from([6])], nodes).expect("one voter");
         let payloads = [
@@ -388,10 +366,7 @@ mod tests {
                 prev_log_id: Some(position(8)),
                 entries: payloads
                     .into_iter()
-                    .map(|payload| Entry {
-                        log_id: position(9),
-                        payload,
-                    })
+                    .map(|payload| Entry { log_id: position(9), payload })
                     .collect(),
                 leader_commit: None,
             }),
@@ -426,27 +401,15 @@ mod tests {
             PeerResponse::Propose(Err(ProposalFailure::NotLeader)),
         ];
         let requests = requests.into_iter().map(Box::new).map(Body::Request);
-        let responses = responses
-            .into_iter()
-            .map(|it| Body::Answer(Box::new(Ok(it))));
+        let responses = responses.into_iter().map(|it| Body::Answer(Box::new(Ok(it))));
         let rejected = Body::Answer(Box::new(Err(PeerRejection::Removed)));
         let others = [rejected, Body::Renew];
         let not_transferred = [
-            TransferLeaderError::VoteChanged {
-                expected: vote,
-                actual: Vote::new_committed(6, 7),
-            },
-            TransferLeaderError::LogNotFlushed {
-                expected: Some(position(8)),
-                actual: None,
-            },
+            TransferLeaderError::VoteChanged { expected: vote, actual: Vote::new_committed(6, 7) },
+            TransferLeaderError::LogNotFlushed { expected: Some(position(8)), actual: None },
         ]
         .map(|error| Body::Answer(Box::new(Ok(PeerResponse::TransferLeader(Err(error))))));
-        requests
-            .chain(responses)
-            .chain(others)
-            .chain(not_transferred)
-            .collect()
+        requests.chain(responses).chain(others).chain(not_transferred).collect()
     }
 
     #[test]
@@ -469,9 +432,7 @@ mod tests {
     #[tokio::test]
     async fn frame_round_trips() {
         let bytes = encode(&frame()).expect("encodes");
-        let (read, length) = read(&mut bytes.as_slice(), |_| true)
-            .await
-            .expect("decodes");
+        let (read, length) = read(&mut bytes.as_slice(), |_| true).await.expect("decodes");
         assert_eq!(format!("{read:?}"), format!("{:?}", frame()));
         assert_eq!(length, bytes.len());
     }
@@ -480,15 +441,9 @@ mod tests {
     async fn rejects_unknown_version_and_oversized_length() {
         let mut bytes = encode(&frame()).expect("encodes");
         bytes[4] = 9;
-        assert!(matches!(
-            read(&mut bytes.as_slice(), |_| true).await,
-            Err(FrameError::Version(9))
-        ));
+        assert!(matches!(read(&mut bytes.as_slice(), |_| true).await, Err(FrameError::Version(9))));
         bytes[0] = 0xff;
-        assert!(matches!(
-            read(&mut bytes.as_slice(), |_| true).await,
-            Err(FrameError::TooLong(_))
-        ));
+        assert!(matches!(read(&mut bytes.as_slice(), |_| true).await, Err(FrameError::TooLong(_))));
     }
 
     #[tokio::test]
@@ -518,10 +473,7 @@ mod tests {
     #[tokio::test]
     async fn memory_is_reserved_only_as_bytes_arrive() {
         let available = 3 * INITIAL_RECEIVE_BUFFER_LEN;
-        let mut bytes = u32::try_from(MAX_FRAME_LEN)
-            .expect("fits")
-            .to_be_bytes()
-            .to_vec();
+        let mut bytes = u32::try_from(MAX_FRAME_LEN).expect("fits").to_be_bytes().to_vec();
         bytes.resize(4 + available, 0);
         let reserved_len = std::cell::Cell::new(0);
         let reserve = |more| {
@@ -529,18 +481,8 @@ mod tests {
             true
         };
         assert!(read(&mut bytes.as_slice(), reserve).await.is_err());
-        assert!(
-            reserved_len.get() <= 2 * available,
-            "{}",
-            reserved_len.get()
-        );
-        let rejected = read(&mut bytes.as_slice(), |more| {
-            more <= INITIAL_RECEIVE_BUFFER_LEN
-        })
-        .await;
-        assert!(
-            matches!(rejected, Err(FrameError::MemoryLimit)),
-            "{rejected:?}"
-        );
+        assert!(reserved_len.get() <= 2 * available, "{}", reserved_len.get());
+        let rejected = read(&mut bytes.as_slice(), |more| more <= INITIAL_RECEIVE_BUFFER_LEN).await;
+        assert!(matches!(rejected, Err(FrameError::MemoryLimit)), "{rejected:?}");
     }
 }

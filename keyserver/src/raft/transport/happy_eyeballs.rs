@@ -16,10 +16,8 @@ const CONNECTION_ATTEMPT_DELAY: Duration = Duration::from_millis(200);
 pub(super) async fn connect_any(addresses: &[SocketAddr]) -> io::Result<TcpStream> {
     let mut remaining = addresses.iter().copied();
     let mut attempts = JoinSet::new();
-    let mut last_error = io::Error::new(
-        io::ErrorKind::NotFound,
-        "the host name resolved to no addresses",
-    );
+    let mut last_error =
+        io::Error::new(io::ErrorKind::NotFound, "the host name resolved to no addresses");
     loop {
         if let Some(address) = remaining.next() {
             attempts.spawn(TcpStream::connect(address));
@@ -46,9 +44,7 @@ mod tests {
     /// This lasts until the second return value is dropped.
     async fn unresponsive_address() -> (SocketAddr, impl Sized) {
         let socket = TcpSocket::new_v4().expect("a socket");
-        socket
-            .bind(SocketAddr::from(([127, 0, 0, 1], 0)))
-            .expect("a port");
+        socket.bind(SocketAddr::from(([127, 0, 0, 1], 0))).expect("a port");
         let listener = socket.listen(1).expect("it listens");
         let address = listener.local_addr().expect("bound");
         let mut waiting = Vec::new();

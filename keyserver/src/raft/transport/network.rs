@@ -51,12 +51,7 @@ impl Network {
         vote_tracker: Arc<VoteTracker>,
     ) -> Self {
         let pre_vote_log = PreVoteLogger::new(leader_contact);
-        Self {
-            peers,
-            own_id,
-            pre_vote_log,
-            vote_tracker,
-        }
+        Self { peers, own_id, pre_vote_log, vote_tracker }
     }
 
     fn create_client(
@@ -65,12 +60,7 @@ impl Network {
         node: &KeyServerNode,
         append_channel: TrafficClass,
     ) -> Client {
-        Client {
-            network: self.clone(),
-            target,
-            node: node.clone(),
-            append_channel,
-        }
+        Client { network: self.clone(), target, node: node.clone(), append_channel }
     }
 }
 
@@ -104,9 +94,7 @@ impl Client {
     ) -> Result<PeerResponse, RPCError<Types>> {
         let (peers, address) = (&self.network.peers, &self.node.raft_address);
         let response = peers.call(address, channel, self.target, request, timeout);
-        response
-            .await
-            .map_err(|error| self.to_rpc_error(action, error))
+        response.await.map_err(|error| self.to_rpc_error(action, error))
     }
 
     fn to_rpc_error(&self, action: RPCTypes, error: CallError) -> RPCError<Types> {
@@ -122,9 +110,7 @@ impl Client {
             // fail too.
             CallError::Unreachable(_) => RPCError::Unreachable(Unreachable::new(&error)),
             CallError::Rejected(ref rejection) => {
-                self.network
-                    .peers
-                    .log_rejection(&self.node.raft_address, rejection);
+                self.network.peers.log_rejection(&self.node.raft_address, rejection);
                 RPCError::Unreachable(Unreachable::new(&error))
             }
         }
@@ -146,12 +132,7 @@ impl RaftNetworkV2<Types> for Client {
             }
         };
         let request = PeerRequest::Append(rpc);
-        let response = self.call(
-            RPCTypes::AppendEntries,
-            self.append_channel,
-            request,
-            timeout,
-        );
+        let response = self.call(RPCTypes::AppendEntries, self.append_channel, request, timeout);
         match response.await? {
             PeerResponse::Append(response) => Ok(response),
             _ => Err(build_unexpected_response_error()),
@@ -180,10 +161,7 @@ impl RaftNetworkV2<Types> for Client {
         (vote_tracker.election)
             .send_modify(|election| election.record_vote(term, self.target, vote));
         if vote.granted && !vote_tracker.may_count_vote(term, deadline).await {
-            tracing::info!(
-                term,
-                "waiting for more key servers, so that the keys can be kept"
-            );
+            tracing::info!(term, "waiting for more key servers, so that the keys can be kept");
             return Err(self.to_rpc_error(RPCTypes::Vote, CallError::TimedOut(timeout)));
         }
         response
@@ -229,12 +207,8 @@ impl RaftNetworkV2<Types> for Client {
                     last,
                 };
                 let (action, request) = (RPCTypes::InstallSnapshot, PeerRequest::Snapshot(chunk));
-                let response = self.call(
-                    action,
-                    TrafficClass::Snapshot,
-                    request,
-                    SNAPSHOT_CHUNK_TIMEOUT,
-                );
+                let response =
+                    self.call(action, TrafficClass::Snapshot, request, SNAPSHOT_CHUNK_TIMEOUT);
                 match response.await? {
                     PeerResponse::Snapshot(Some(response)) if last => return Ok(response),
                     PeerResponse::Snapshot(None) if !last => offset = end,
@@ -254,12 +228,7 @@ impl RaftNetworkV2<Types> for Client {
         option: RPCOption,
     ) -> Result<TransferLeaderResponse<Types>, RPCError<Types>> {
         let (request, timeout) = (PeerRequest::TransferLeader(request), option.soft_ttl());
-        let response = self.call(
-            RPCTypes::TransferLeader,
-            TrafficClass::Control,
-            request,
-            timeout,
-        );
+        let response = self.call(RPCTypes::TransferLeader, TrafficClass::Control, request, timeout);
         match response.await? {
             PeerResponse::TransferLeader(response) => Ok(response),
             _ => Err(build_unexpected_response_error()),

@@ -34,8 +34,7 @@ impl PeerSourceAddresses {
     pub(crate) fn fallback_address(&self, endpoint: &str) -> Option<SocketAddr> {
         let port = endpoint.rsplit_once(':')?.1.parse().ok()?;
         let seen = lock(&self.0);
-        seen.get(endpoint)
-            .map(|source| SocketAddr::new(*source, port))
+        seen.get(endpoint).map(|source| SocketAddr::new(*source, port))
     }
 }
 
@@ -57,9 +56,6 @@ mod tests {
             addresses
                 .record_source_address(&format!("ks-{other}:9443"), IpAddr::from([10, 0, 1, 1]));
         }
-        assert_eq!(
-            addresses.0.lock().expect("no panic").len(),
-            MAX_TRACKED_PEERS
-        );
+        assert_eq!(addresses.0.lock().expect("no panic").len(), MAX_TRACKED_PEERS);
     }
 }

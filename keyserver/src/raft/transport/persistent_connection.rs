@@ -84,10 +84,7 @@ impl PersistentConnection {
             backoff: INITIAL_BACKOFF,
             logged_reachable: None,
         };
-        Self {
-            state,
-            task: tokio::spawn(task.run()),
-        }
+        Self { state, task: tokio::spawn(task.run()) }
     }
 }
 
@@ -139,8 +136,7 @@ impl ConnectionTask {
     async fn maintain_connection(&mut self, mut current: AuthenticatedConnection) -> String {
         loop {
             self.backoff = INITIAL_BACKOFF;
-            self.state
-                .send_replace(ConnectionState::Up(current.connection.clone()));
+            self.state.send_replace(ConnectionState::Up(current.connection.clone()));
             self.log_reachability(true, "");
             let cause = tokio::select! {
                 why = wait_for_close(&current) => return why,
@@ -199,10 +195,7 @@ impl ConnectionTask {
         let expires_at =
             certificates::peer_certificate_expiry(stream.get_ref().1.peer_certificates());
         let connection = Arc::new(Connection::start(stream, self.counter.clone()));
-        Ok(AuthenticatedConnection {
-            connection,
-            expires_at,
-        })
+        Ok(AuthenticatedConnection { connection, expires_at })
     }
 
     /// Sleeps for 50% to 100% of the current backoff, then doubles the backoff. The jitter

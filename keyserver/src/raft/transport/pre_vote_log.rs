@@ -43,10 +43,7 @@ impl PreVoteLogger {
     /// Creates a pre-vote logger. The watch channel provides the time of the Raft leader's last
     /// message.
     pub(super) fn new(leader_contact: watch::Receiver<Option<LeaderContact>>) -> Self {
-        Self {
-            leader_contact,
-            round: Arc::default(),
-        }
+        Self { leader_contact, round: Arc::default() }
     }
 
     /// Records that a pre-vote request was sent to a peer. Logs only one request per peer during
@@ -99,10 +96,7 @@ impl PreVoteLogger {
         };
         round.election_logged = true;
         let names_with = |expected: Option<bool>| {
-            let matching = round
-                .responses
-                .iter()
-                .filter(|(_, response)| **response == expected);
+            let matching = round.responses.iter().filter(|(_, response)| **response == expected);
             let names: Vec<&str> = matching.map(|(name, _)| name.as_str()).collect();
             names.join(", ")
         };
@@ -117,7 +111,5 @@ impl PreVoteLogger {
 }
 
 fn millis_since_leader_contact(last_contact: LeaderContact) -> u128 {
-    runtime::clock::now()
-        .saturating_duration_since(last_contact.at)
-        .as_millis()
+    runtime::clock::now().saturating_duration_since(last_contact.at).as_millis()
 }

@@ -50,11 +50,7 @@ impl Resolver {
                 // or DNS is stale, so alternate which one is tried first.
                 if !addresses.contains(&observed) {
                     self.observed_first = !self.observed_first;
-                    let index = if self.observed_first {
-                        0
-                    } else {
-                        addresses.len()
-                    };
+                    let index = if self.observed_first { 0 } else { addresses.len() };
                     addresses.insert(index, observed);
                 }
                 Ok(addresses)
@@ -97,21 +93,11 @@ mod tests {
 
     #[tokio::test]
     async fn failed_lookup_names_host_and_is_retried() {
-        let mut resolver = Resolver::new(
-            "ks-0.does-not-exist.invalid:9443",
-            PeerSourceAddresses::default(),
-        );
+        let mut resolver =
+            Resolver::new("ks-0.does-not-exist.invalid:9443", PeerSourceAddresses::default());
         for _ in 0..2 {
-            let error = resolver
-                .resolve_with_fallback()
-                .await
-                .expect_err("no such name");
-            assert!(
-                error
-                    .to_string()
-                    .contains("ks-0.does-not-exist.invalid:9443"),
-                "{error}"
-            );
+            let error = resolver.resolve_with_fallback().await.expect_err("no such name");
+            assert!(error.to_string().contains("ks-0.does-not-exist.invalid:9443"), "{error}");
         }
     }
 
@@ -120,10 +106,7 @@ mod tests {
         let endpoint = "ks-1.does-not-exist.invalid:9443";
         let peer_addresses = PeerSourceAddresses::default();
         let mut resolver = Resolver::new(endpoint, peer_addresses.clone());
-        resolver
-            .resolve_with_fallback()
-            .await
-            .expect_err("no such name");
+        resolver.resolve_with_fallback().await.expect_err("no such name");
         peer_addresses.record_source_address(endpoint, [127, 0, 0, 7].into());
         let addresses = resolver.resolve_with_fallback().await.expect("an address");
         assert_eq!(addresses, ["127.0.0.7:9443".parse().expect("address")]);
@@ -141,10 +124,7 @@ mod tests {
             positions.push(addresses.iter().position(|address| *address == observed));
             assert!(addresses.len() > 1);
         }
-        assert!(
-            positions[0] == Some(0) && positions[1] > Some(0),
-            "{positions:?}"
-        );
+        assert!(positions[0] == Some(0) && positions[1] > Some(0), "{positions:?}");
     }
 
     #[tokio::test]

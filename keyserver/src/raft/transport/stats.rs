@@ -64,13 +64,8 @@ mod tests {
     fn counts_traffic_per_peer() {
         let counters = TrafficCounters::default();
         counters.get_or_create_counter("ks-1:9443").record_sent(10);
-        counters
-            .clone()
-            .get_or_create_counter("ks-1:9443")
-            .record_sent(5);
-        counters
-            .get_or_create_counter("ks-1:9443")
-            .record_received(7);
+        counters.clone().get_or_create_counter("ks-1:9443").record_sent(5);
+        counters.get_or_create_counter("ks-1:9443").record_received(7);
         let stats = TrafficStats {
             messages_sent: 2,
             messages_received: 1,

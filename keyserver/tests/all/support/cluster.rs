@@ -50,10 +50,7 @@ impl TestCa {
         let certificate = params.self_signed(&key).expect("certificate");
         std::fs::create_dir_all(directory).expect("directory");
         std::fs::write(directory.join("ca.pem"), certificate.pem()).expect("written");
-        Self {
-            directory: directory.to_owned(),
-            issuer: Issuer::new(params, key),
-        }
+        Self { directory: directory.to_owned(), issuer: Issuer::new(params, key) }
     }
 
     /// Issues a certificate for 127.0.0.1, `localhost` and `name`, valid for one day.
@@ -98,11 +95,7 @@ impl TestCa {
         );
         std::fs::write(&pem, certificate.pem()).expect("written");
         std::fs::write(&secret, key.serialize_pem()).expect("written");
-        TlsFiles {
-            certificate: pem,
-            key: secret,
-            trust: self.directory.join("ca.pem"),
-        }
+        TlsFiles { certificate: pem, key: secret, trust: self.directory.join("ca.pem") }
     }
 }
 
@@ -117,29 +110,19 @@ pub(crate) struct Node {
     /// Counter of connections that were replaced before they expired.
     pub(crate) renewed: Counter,
     /// Senders that replace the node's server and client TLS configurations.
-    pub(crate) credentials: (
-        watch::Sender<Arc<ServerConfig>>,
-        watch::Sender<Arc<ClientConfig>>,
-    ),
+    pub(crate) credentials: (watch::Sender<Arc<ServerConfig>>, watch::Sender<Arc<ClientConfig>>),
 }
 
 impl Node {
     /// Waits until this key server has rejected `count` more peer connections or messages.
     pub(crate) async fn wait_for_rejections(&self, count: u64) {
         let expected = self.rejected.get() + count;
-        wait_until("the peer is rejected", || {
-            (self.rejected.get() >= expected).then_some(())
-        })
-        .await;
+        wait_until("the peer is rejected", || (self.rejected.get() >= expected).then_some(()))
+            .await;
     }
 
     pub(crate) fn wait_reason(&self) -> String {
-        self.consensus
-            .handle
-            .wait_reason
-            .borrow()
-            .clone()
-            .unwrap_or_default()
+        self.consensus.handle.wait_reason.borrow().clone().unwrap_or_default()
     }
 }
 
@@ -289,17 +272,9 @@ impl Cluster {
             connections_renewed: renewed.clone(),
         };
         let store = open(&self.directory(index)).expect("the store opens");
-        let consensus = Consensus::start(settings, store, journal.clone())
-            .await
-            .expect("the consensus starts");
-        Node {
-            consensus,
-            journal,
-            roster,
-            rejected,
-            renewed,
-            credentials: (server, client),
-        }
+        let consensus =
+            Consensus::start(settings, store, journal.clone()).await.expect("the consensus starts");
+        Node { consensus, journal, roster, rejected, renewed, credentials: (server, client) }
     }
 
     /// Starts or restarts key server `index`.
@@ -323,10 +298,7 @@ impl Cluster {
         // Unlock explicitly. A process that another test is spawning briefly inherits the file
         // descriptor and would keep the lock held.
         lock.unlock().expect("held");
-        wait_until("the Raft port is free", || {
-            TcpListener::bind(self.addresses[index]).ok()
-        })
-        .await;
+        wait_until("the Raft port is free", || TcpListener::bind(self.addresses[index]).ok()).await;
     }
 
     /// Returns key server `index`. Panics if it is not running.
@@ -365,9 +337,7 @@ impl Cluster {
     /// Waits until all running key servers applied exactly `expected`.
     pub(crate) async fn wait_until_applied(&self, expected: &[Vec<u8>]) {
         wait_until("all key servers have applied the expected commands", || {
-            self.running()
-                .all(|(_, node)| node.journal.commands() == expected)
-                .then_some(())
+            self.running().all(|(_, node)| node.journal.commands() == expected).then_some(())
         })
         .await;
     }

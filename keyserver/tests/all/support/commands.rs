@@ -6,9 +6,7 @@ use super::cluster::Cluster;
 
 /// Returns the commands with the numbers in `range`.
 pub(crate) fn commands(range: Range<u32>) -> Vec<Vec<u8>> {
-    range
-        .map(|number| format!("command {number}").into_bytes())
-        .collect()
+    range.map(|number| format!("command {number}").into_bytes()).collect()
 }
 
 /// Proposes the commands with the numbers in `range` on key server `at`, one at a time.

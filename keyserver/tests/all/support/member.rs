@@ -87,21 +87,12 @@ impl Member {
         config.retransmission = self.retransmission;
         self.failure = None;
         let now = runtime::clock::now();
-        self.initiator = Some(Initiator::new(
-            config,
-            self.local,
-            server,
-            now,
-            &mut entropy::fill,
-        ));
+        self.initiator = Some(Initiator::new(config, self.local, server, now, &mut entropy::fill));
     }
 
     /// Leaves the group over the IKE SA of its registration.
     pub(crate) fn leave(&mut self, group_id: u32) -> bool {
-        let (now, group) = (
-            runtime::clock::now(),
-            Identification::from_group_id(group_id),
-        );
+        let (now, group) = (runtime::clock::now(), Identification::from_group_id(group_id));
         self.initiator
             .as_mut()
             .is_some_and(|initiator| initiator.leave_group(now, &group, false, &mut entropy::fill))
@@ -117,15 +108,9 @@ impl Member {
                 return;
             }
             let now = runtime::clock::now();
-            assert!(
-                now < deadline,
-                "timed out waiting until {what}; {:?}",
-                self.failure
-            );
-            let wake = self
-                .next_deadline()
-                .unwrap_or(deadline)
-                .min(now + Duration::from_millis(50));
+            assert!(now < deadline, "timed out waiting until {what}; {:?}", self.failure);
+            let wake =
+                self.next_deadline().unwrap_or(deadline).min(now + Duration::from_millis(50));
             let received = tokio::time::timeout_at(wake.into(), self.socket.recv_from(&mut buffer));
             match received.await {
                 Ok(Ok((length, remote))) => self.receive(remote, &buffer[..length]).await,
@@ -138,11 +123,7 @@ impl Member {
     fn next_deadline(&self) -> Option<Instant> {
         let initiator = self.initiator.as_ref().and_then(Initiator::poll_timeout);
         let receiver = self.receiver.as_ref().and_then(Receiver::poll_timeout);
-        initiator
-            .into_iter()
-            .chain(receiver)
-            .map(|(due, _)| due)
-            .min()
+        initiator.into_iter().chain(receiver).map(|(due, _)| due).min()
     }
 
     fn handle_timeout(&mut self) {
@@ -161,10 +142,8 @@ impl Member {
         let Some(bytes) = strip_non_esp_marker(self.local, remote, datagram) else {
             return;
         };
-        if let Some(receiver) = self
-            .receiver
-            .as_mut()
-            .filter(|receiver| receiver.matches_message_spi(bytes))
+        if let Some(receiver) =
+            self.receiver.as_mut().filter(|receiver| receiver.matches_message_spi(bytes))
         {
             let acknowledgement = match receiver.handle_rekey(now, bytes) {
                 Ok(RekeyOutcome::Accepted(mut accepted)) => {
@@ -181,10 +160,7 @@ impl Member {
             };
             if let Some(acknowledgement) = acknowledgement {
                 let acknowledgement = add_non_esp_marker(self.local, remote, acknowledgement);
-                self.socket
-                    .send_to(&acknowledgement, remote)
-                    .await
-                    .expect("sent");
+                self.socket.send_to(&acknowledgement, remote).await.expect("sent");
             }
             return;
         }
@@ -224,10 +200,7 @@ impl Member {
         self.spis = registration.data.iter().map(|(spi, _)| *spi).collect();
         let keys = registration.data.iter().map(|(_, key)| key.clone_secret());
         self.keys = keys.collect();
-        assert!(
-            !registration.data.is_empty(),
-            "traffic keys come with the registration"
-        );
+        assert!(!registration.data.is_empty(), "traffic keys come with the registration");
         self.receiver =
             Receiver::from_registration(now, &mut registration).expect("a usable Rekey SA");
     }
@@ -236,10 +209,7 @@ impl Member {
         while let Some(transmit) = self.initiator.as_mut().and_then(Initiator::poll_transmit) {
             // Ignore send errors. A key server that is down causes an ICMP error, and the initiator
             // keeps retransmitting.
-            let _ = self
-                .socket
-                .send_to(&transmit.payload, transmit.remote)
-                .await;
+            let _ = self.socket.send_to(&transmit.payload, transmit.remote).await;
         }
     }
 }

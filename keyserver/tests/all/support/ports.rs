@@ -23,9 +23,7 @@ pub(crate) struct Ports {
 
 impl Ports {
     pub(crate) fn new() -> Self {
-        Self {
-            reservations: Vec::new(),
-        }
+        Self { reservations: Vec::new() }
     }
 
     /// Reserves a port for TCP and UDP on every loopback address.
@@ -48,10 +46,7 @@ impl Ports {
                 return port;
             }
         }
-        panic!(
-            "every port from {} to {} is taken",
-            PORT_RANGE.start, PORT_RANGE.end
-        );
+        panic!("every port from {} to {} is taken", PORT_RANGE.start, PORT_RANGE.end);
     }
 
     /// Reserves `count` ports and returns them as socket addresses on 127.0.0.1.

@@ -82,11 +82,7 @@ impl Processes {
             .append(true)
             .open(self.home.join(format!("ks-{index}.log")))
             .expect("log file");
-        let child = self
-            .command(index)
-            .stderr(log)
-            .spawn()
-            .expect("the program starts");
+        let child = self.command(index).stderr(log).spawn().expect("the program starts");
         self.children[index] = Some(child);
     }
 
@@ -159,11 +155,7 @@ impl Processes {
     /// Returns the DER certificate that key server `index` presents on its admin port, or on its
     /// Raft port if `use_raft_port` is set.
     pub(crate) async fn served_certificate(&self, index: usize, use_raft_port: bool) -> Vec<u8> {
-        let address = if use_raft_port {
-            self.peers[index]
-        } else {
-            self.admins[index]
-        };
+        let address = if use_raft_port { self.peers[index] } else { self.admins[index] };
         let stream = self.connect(address).await;
         let chain = stream.get_ref().1.peer_certificates().expect("shown");
         chain[0].to_vec()
@@ -194,10 +186,7 @@ impl Processes {
     /// event can become visible elsewhere before it is logged.
     pub(crate) async fn wait_for_log(&self, index: usize, needle: &str) -> String {
         let what = format!("key server {index} logs {needle:?}");
-        wait_until(&what, || {
-            Some(self.log(index)).filter(|log| log.contains(needle))
-        })
-        .await
+        wait_until(&what, || Some(self.log(index)).filter(|log| log.contains(needle))).await
     }
 
     /// Waits until a key server in `among` reports itself as primary, and returns its index. Peers
@@ -243,10 +232,7 @@ impl Processes {
 
     fn client_with_tls(&self, indexes: &[usize], files: &TlsFiles) -> Client {
         let tls = runtime::tls::build_client_config(files).expect("client credentials");
-        let addresses = indexes
-            .iter()
-            .map(|index| self.admins[*index].to_string())
-            .collect();
+        let addresses = indexes.iter().map(|index| self.admins[*index].to_string()).collect();
         Client::new(addresses, Arc::new(tls))
             .with_timeout(TEST_TIMEOUT)
             .with_connect_timeout(TEST_TIMEOUT)
@@ -312,11 +298,7 @@ fn get(address: SocketAddr, path: &str) -> Option<String> {
     use std::io::{Read as _, Write as _};
     let mut stream = std::net::TcpStream::connect(address).ok()?;
     stream.set_read_timeout(Some(TEST_TIMEOUT)).ok()?;
-    write!(
-        stream,
-        "GET {path} HTTP/1.1\r\nHost: ks\r\nConnection: close\r\n\r\n"
-    )
-    .ok()?;
+    write!(stream, "GET {path} HTTP/1.1\r\nHost: ks\r\nConnection: close\r\n\r\n").ok()?;
     let mut response = String::new();
     stream.read_to_string(&mut response).ok()?;
     Some(response)
@@ -358,20 +340,15 @@ pub(crate) async fn wait_for_status(
 /// not confirmed its leadership yet. Returns `PeerNotFound` if an earlier attempt already completed
 /// the removal.
 pub(crate) async fn try_remove(client: &Client, name: &str) -> Result<(), ErrorCode> {
-    let retryable = [
-        ErrorCode::Unknown,
-        ErrorCode::NotPrimary,
-        ErrorCode::NoQuorum,
-    ];
-    retry_until(
-        &format!("the removal of {name} is decided"),
-        async || match client.remove_peer(name).await {
+    let retryable = [ErrorCode::Unknown, ErrorCode::NotPrimary, ErrorCode::NoQuorum];
+    retry_until(&format!("the removal of {name} is decided"), async || {
+        match client.remove_peer(name).await {
             Err(ClientError::Refused { body, .. }) if !retryable.contains(&body.code) => {
                 Ok(Err(body.code))
             }
             result => result.map(Ok),
-        },
-    )
+        }
+    })
     .await
 }
 
@@ -394,9 +371,7 @@ pub(crate) async fn wait_for_keys(client: &Client, name: &str) -> GroupStatus {
 /// Rekeys the group `voice` as soon as a primary accepts changes, and returns the new generation.
 pub(crate) async fn rekey_after_failover(client: &Client) -> u64 {
     let rekey = async || client.rekey("voice", &RekeyRequest::default()).await;
-    retry_until("a new primary accepts a rekey", rekey)
-        .await
-        .generation
+    retry_until("a new primary accepts a rekey", rekey).await.generation
 }
 
 /// Starts the first key server, creates the group `voice` with ID 7, and waits for its keys.

@@ -97,10 +97,7 @@ const LINK_REMEDY: &str =
 /// Suggested fixes, keyed by condition reason. If a reason is not listed, the suggestion is to read
 /// the Kubernetes Events.
 const REMEDIES_BY_CONDITION_REASON: &[(&str, &str)] = &[
-    (
-        REASON_MIGRATING,
-        "`kubectl getvpn migration` shows what each step waits for",
-    ),
+    (REASON_MIGRATING, "`kubectl getvpn migration` shows what each step waits for"),
     (
         REASON_KEY_SERVER_MISMATCH,
         "delete the PersistentVolumeClaim and the pod of the key server that is not admitted, so that it rejoins with an empty volume; see docs/how-to/runbooks/quorum-at-risk.md",
@@ -109,10 +106,7 @@ const REMEDIES_BY_CONDITION_REASON: &[(&str, &str)] = &[
         REASON_NODE_AGENT_UNAVAILABLE,
         "`kubectl get pods -A -o wide -l getvpn.dev/role=node-agent` shows the agents; start the agent on that node, or move the pods to another node",
     ),
-    (
-        REASON_NODE_NOT_READY,
-        "`kubectl describe node` shows why the node is not ready",
-    ),
+    (REASON_NODE_NOT_READY, "`kubectl describe node` shows why the node is not ready"),
     (
         REASON_HOST_NOT_JOINED,
         "repeat `kubectl getvpn member add`, and pass its output to `gm-sidecar join` on the host",
@@ -127,19 +121,10 @@ const REMEDIES_BY_CONDITION_REASON: &[(&str, &str)] = &[
         REASON_VOLATILE_CNI_DIRECTORY,
         "repeat `kubectl getvpn protect` with --restart, or run `kubectl rollout restart`",
     ),
-    (
-        REASON_NOT_IN_KERNEL,
-        "see docs/reference/platforms.md#kernel-features",
-    ),
-    (
-        REASON_HELD_BACK,
-        "fix the cause in the message; the migration then continues by itself",
-    ),
+    (REASON_NOT_IN_KERNEL, "see docs/reference/platforms.md#kernel-features"),
+    (REASON_HELD_BACK, "fix the cause in the message; the migration then continues by itself"),
     (REASON_NOT_ENFORCED, "see docs/how-to/network-policies.md"),
-    (
-        REASON_NAMESPACE_NOT_ENCRYPTING,
-        "see docs/how-to/several-namespaces.md",
-    ),
+    (REASON_NAMESPACE_NOT_ENCRYPTING, "see docs/how-to/several-namespaces.md"),
     (
         REASON_NO_PERMIT_RULE,
         "`kubectl edit securityassociation`: a Permit rule must have the network of these pods as `source` or `destination`; then `kubectl getvpn connectivity-test` shows that they are encrypted",
@@ -192,9 +177,7 @@ pub(super) fn check_group_members(group: &str, row: &Value, findings: &mut Vec<F
                 check_conditions("GroupMember", &name, &conditions, findings);
             }
         }
-        Ok(GroupMemberListResult::Failed {
-            group_members_error: error,
-        }) => {
+        Ok(GroupMemberListResult::Failed { group_members_error: error }) => {
             let message =
                 format!("cannot list the GroupMembers, so they were not checked: {error}");
             let remedy = "run the command with permission to `list` groupmembers";
@@ -235,18 +218,11 @@ fn check_conditions(kind: &str, name: &str, conditions: &[Condition], findings: 
             let remedy = format!("see docs/how-to/{page}.md");
             recorder.add_warning(reason, message, &remedy);
         }
-        let may_be_intended = [
-            CONDITION_SECURITY_REDUCED,
-            CONDITION_PAUSED,
-            CONDITION_PLAINTEXT_SENT,
-        ]
-        .contains(&type_)
-            || [
-                REASON_IGNORED,
-                REASON_UNKNOWN_RESOURCES,
-                REASON_REHEARSAL_PASSED,
-            ]
-            .contains(&reason);
+        let may_be_intended =
+            [CONDITION_SECURITY_REDUCED, CONDITION_PAUSED, CONDITION_PLAINTEXT_SENT]
+                .contains(&type_)
+                || [REASON_IGNORED, REASON_UNKNOWN_RESOURCES, REASON_REHEARSAL_PASSED]
+                    .contains(&reason);
         if is_problem && may_be_intended {
             recorder.add(
                 Severity::Note,
@@ -269,9 +245,7 @@ fn check_conditions(kind: &str, name: &str, conditions: &[Condition], findings: 
             recorder.add(severity, reason, &message, &remedy);
         }
     }
-    let ready = conditions
-        .iter()
-        .find(|condition| condition.type_ == CONDITION_READY);
+    let ready = conditions.iter().find(|condition| condition.type_ == CONDITION_READY);
     if kind == "GetVpnGroup" && ready.is_none_or(|ready| ready.status == "Unknown") {
         let remedy = "wait, or check the key servers with `kubectl getvpn keyservers`";
         recorder.add_warning("NotReadyYet", "the Ready condition is Unknown", remedy);
@@ -279,9 +253,7 @@ fn check_conditions(kind: &str, name: &str, conditions: &[Condition], findings: 
 }
 
 fn lookup_condition_reason(table: &[(&str, &'static str)], reason: &str) -> Option<&'static str> {
-    table
-        .iter()
-        .find_map(|&(key, value)| (key == reason).then_some(value))
+    table.iter().find_map(|&(key, value)| (key == reason).then_some(value))
 }
 
 fn default_remedy(kind: &str, name: &str) -> String {

@@ -46,12 +46,7 @@ pub(super) fn check(
         let mut is_current = later.is_none_or(|later| {
             list_drops(later).any(|(other, new)| other.label == label && new > count)
         });
-        let flows = || {
-            latest
-                .recent_drops
-                .iter()
-                .filter(|flow| flow.reason == label)
-        };
+        let flows = || latest.recent_drops.iter().filter(|flow| flow.reason == label);
         let mut peers = join_truncated(flows().map(DroppedFlow::describe_peer));
         let mut message =
             format!("the firewall dropped {count} unencrypted packets of protected flows");

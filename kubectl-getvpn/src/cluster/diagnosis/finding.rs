@@ -39,10 +39,7 @@ pub(crate) struct FindingRecorder<'a> {
 
 impl<'a> FindingRecorder<'a> {
     pub(crate) fn new(kind: &str, name: &str, findings: &'a mut Vec<Finding>) -> Self {
-        Self {
-            object: format!("{kind}/{name}"),
-            findings,
-        }
+        Self { object: format!("{kind}/{name}"), findings }
     }
 
     pub(crate) fn add(&mut self, severity: Severity, reason: &str, message: &str, remedy: &str) {

@@ -30,18 +30,12 @@ enum KeyServerQueryResult {
 pub(super) fn check(row: &Value, findings: &mut Vec<Finding>) {
     match KeyServerQueryResult::deserialize(row) {
         // Ignore permission errors, because they say nothing about the group's health.
-        Ok(KeyServerQueryResult::Failed {
-            forbidden: true, ..
-        }) => {}
-        Ok(KeyServerQueryResult::Failed {
-            group, name, error, ..
-        }) => {
+        Ok(KeyServerQueryResult::Failed { forbidden: true, .. }) => {}
+        Ok(KeyServerQueryResult::Failed { group, name, error, .. }) => {
             let (kind, name, remedy) = match name {
-                Some(pod) => (
-                    "Pod",
-                    pod,
-                    "check the key servers' logs with `kubectl getvpn logs GROUP`",
-                ),
+                Some(pod) => {
+                    ("Pod", pod, "check the key servers' logs with `kubectl getvpn logs GROUP`")
+                }
                 // No key server was contacted, usually because none has started.
                 None => (
                     "GetVpnGroup",
@@ -51,19 +45,11 @@ pub(super) fn check(row: &Value, findings: &mut Vec<Finding>) {
             };
             FindingRecorder::new(kind, &name, findings).add_error("NoAnswer", &error, remedy);
         }
-        Ok(KeyServerQueryResult::Responded {
-            name,
-            role,
-            reachable,
-        }) => {
+        Ok(KeyServerQueryResult::Responded { name, role, reachable }) => {
             let mut recorder = FindingRecorder::new("Pod", &name, findings);
             if role == ServerRole::NoQuorum {
                 let message = "the key server cannot reach a quorum, so it creates no keys";
-                recorder.add_error(
-                    "NoQuorum",
-                    message,
-                    "see docs/how-to/runbooks/no-primary.md",
-                );
+                recorder.add_error("NoQuorum", message, "see docs/how-to/runbooks/no-primary.md");
             } else if reachable == Some(false) {
                 let remedy = "check that TCP 9443 is allowed between key servers; see docs/how-to/runbooks/quorum-at-risk.md";
                 recorder.add_warning(

@@ -53,21 +53,12 @@ fn check_report(report: &Report, recorder: &mut FindingRecorder<'_>) {
     let firewall = &report.guard;
     if !firewall.installed {
         let message = "the member's firewall rules are not installed";
-        recorder.add_error(
-            "NoGuard",
-            message,
-            "save the member's log, then restart the pod",
-        );
+        recorder.add_error("NoGuard", message, "save the member's log, then restart the pod");
     }
     for group in report.groups.iter().filter(|group| !group.registered) {
-        let cause = group
-            .last_error
-            .as_deref()
-            .unwrap_or("no registration attempt has finished yet");
-        let message = format!(
-            "the member has no keys for group {}: {cause}",
-            group.group_id
-        );
+        let cause =
+            group.last_error.as_deref().unwrap_or("no registration attempt has finished yet");
+        let message = format!("the member has no keys for group {}: {cause}", group.group_id);
         let remedy = "see docs/how-to/runbooks/members-unregistered.md";
         recorder.add_error("NotRegistered", &message, remedy);
     }
@@ -75,10 +66,7 @@ fn check_report(report: &Report, recorder: &mut FindingRecorder<'_>) {
         let message = format!("the pod is cut off from other members: {cause}");
         recorder.add_error(REASON_POD_CUT_OFF, &message, CUT_OFF_REMEDY);
     }
-    if let Some(seconds) = report
-        .feed_stale_seconds
-        .filter(|it| *it > MAX_FEED_STALE_SECONDS)
-    {
+    if let Some(seconds) = report.feed_stale_seconds.filter(|it| *it > MAX_FEED_STALE_SECONDS) {
         let message = format!(
             "the member has received no updates from the operator for {seconds} s, so it may not know of new pods and Service endpoints"
         );
@@ -86,11 +74,7 @@ fn check_report(report: &Report, recorder: &mut FindingRecorder<'_>) {
         recorder.add_warning("FeedStale", &message, remedy);
     }
     if let Some(count @ 1..) = firewall.unmatched.get("unmatched_outbound") {
-        let examples = firewall
-            .unmatched_examples
-            .iter()
-            .take(3)
-            .map(String::as_str);
+        let examples = firewall.unmatched_examples.iter().take(3).map(String::as_str);
         let message = format!(
             "{} not encrypted because a Permit rule matches the destination but none matches the source: {}",
             counted(count, "packet was", "packets were"),

@@ -131,9 +131,7 @@ mod tests {
 
     fn summarize(snapshot: &NamespaceSnapshot) -> Vec<(String, String, String)> {
         let findings = diagnose(snapshot).into_iter();
-        findings
-            .map(|finding| (finding.object, finding.reason, finding.message))
-            .collect()
+        findings.map(|finding| (finding.object, finding.reason, finding.message)).collect()
     }
 
     #[test]
@@ -159,10 +157,7 @@ mod tests {
             let findings = check_with(others);
             assert_eq!(findings.len(), 1, "{findings:?}");
             let (object, reason, message) = &findings[0];
-            assert_eq!(
-                (object.as_str(), reason.as_str()),
-                ("GroupMember/all", "GroupMemberGone")
-            );
+            assert_eq!((object.as_str(), reason.as_str()), ("GroupMember/all", "GroupMemberGone"));
             assert!(message.ends_with("`web-0`, `web-1`"), "{message}");
         }
         assert_eq!(check_with(&["all"]), [], "still exists");
@@ -192,11 +187,7 @@ mod tests {
             [],
             "already reported by the operator"
         );
-        assert_eq!(
-            check_with("", &json!({"getvpn.dev/inject": "disabled"})),
-            [],
-            "opted out"
-        );
+        assert_eq!(check_with("", &json!({"getvpn.dev/inject": "disabled"})), [], "opted out");
         assert_eq!(check_with("", &json!({"app": "fax"})), [], "not selected");
     }
 }

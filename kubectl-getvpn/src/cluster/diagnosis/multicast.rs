@@ -20,25 +20,17 @@ pub(super) fn check(group: &GetVpnGroup, reports: &[(&str, Report)], findings: &
     if rekey.transport != RekeyTransport::Multicast {
         return;
     }
-    let address = rekey
-        .multicast
-        .as_ref()
-        .map_or("", |multicast| &multicast.address);
+    let address = rekey.multicast.as_ref().map_or("", |multicast| &multicast.address);
     let id = u32::try_from(group.spec.group_id);
     let members: Vec<(&str, &GroupReport)> = reports
         .iter()
         .filter_map(|(pod, report)| {
-            let member = report
-                .groups
-                .iter()
-                .find(|group| Ok(group.group_id) == id)?;
+            let member = report.groups.iter().find(|group| Ok(group.group_id) == id)?;
             member.registered.then_some((*pod, member))
         })
         .collect();
-    let latest_rekey_age = members
-        .iter()
-        .filter_map(|(_, member)| member.last_rekey_seconds)
-        .reduce(f64::min);
+    let latest_rekey_age =
+        members.iter().filter_map(|(_, member)| member.last_rekey_seconds).reduce(f64::min);
     let unreached: Vec<&str> = members
         .iter()
         .filter(|(_, member)| has_missed_multicast_rekeys(member, latest_rekey_age))
@@ -131,10 +123,7 @@ mod tests {
         }
         let other =
             json!({"groupID": 8, "registered": true, "registrations": 9, "rekeysAccepted": 0});
-        (
-            pod.to_owned(),
-            report(json!({"guard": {"installed": true}, "groups": [other, group]})),
-        )
+        (pod.to_owned(), report(json!({"guard": {"installed": true}, "groups": [other, group]})))
     }
 
     fn summarize(transport: &str, members: Vec<(String, Value)>) -> Vec<(String, String, String)> {
@@ -144,21 +133,14 @@ mod tests {
             ..NamespaceSnapshot::default()
         };
         let findings = diagnose(&snapshot).into_iter();
-        findings
-            .map(|finding| (finding.object, finding.reason, finding.remedy))
-            .collect()
+        findings.map(|finding| (finding.object, finding.reason, finding.remedy)).collect()
     }
 
     // GET VPN row 227
     #[test]
     fn the_one_member_that_multicast_does_not_reach_is_named() {
         for unreached in [missed_last_rekey("web-2"), reregistering("web-2")] {
-            let members = vec![
-                reached("web-0"),
-                reached("web-1"),
-                unreached,
-                reached("web-3"),
-            ];
+            let members = vec![reached("web-0"), reached("web-1"), unreached, reached("web-3")];
             let named: Vec<_> = summarize("Multicast", members.clone())
                 .into_iter()
                 .map(|(object, reason, _)| (object, reason))
@@ -178,25 +160,16 @@ mod tests {
         let names = ["a", "b", "c", "d", "e"];
         let with_unreached = |unreached: usize| {
             let members = names.iter().enumerate().map(|(index, name)| {
-                if index < unreached {
-                    missed_last_rekey(name)
-                } else {
-                    reached(name)
-                }
+                if index < unreached { missed_last_rekey(name) } else { reached(name) }
             });
             summarize("Multicast", members.collect())
         };
         assert_eq!(with_unreached(0), [], "all are reached: nothing to change");
         let one_unreached = with_unreached(1);
         assert_eq!(one_unreached.len(), 1);
-        assert!(
-            one_unreached[0].2.contains("stay with multicast"),
-            "{one_unreached:?}"
-        );
+        assert!(one_unreached[0].2.contains("stay with multicast"), "{one_unreached:?}");
         let group_remedy = |findings: &[(String, String, String)]| {
-            let mut matching = findings
-                .iter()
-                .filter(|finding| finding.0 == "GetVpnGroup/wan");
+            let mut matching = findings.iter().filter(|finding| finding.0 == "GetVpnGroup/wan");
             matching.next().map(|finding| finding.2.clone())
         };
         let advice = Some("set `rekey.transport: Unicast`".to_owned());

@@ -22,10 +22,8 @@ pub(super) fn check(snapshot: &NamespaceSnapshot, findings: &mut Vec<Finding>) {
         if names.is_empty() {
             continue;
         }
-        let message = format!(
-            "the node is not ready, so these pods may be down: {}",
-            names.join(", ")
-        );
+        let message =
+            format!("the node is not ready, so these pods may be down: {}", names.join(", "));
         let remedy = format!(
             "`kubectl describe node {node}` shows the cause; if the node is off and will not return, delete it so that its pods are replaced"
         );

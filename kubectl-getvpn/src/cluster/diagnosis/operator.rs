@@ -90,9 +90,7 @@ fn is_lease_held(lease: &Lease, now: i64) -> bool {
     let duration =
         i64::from(spec.lease_duration_seconds.unwrap_or_default()) + MAX_CLOCK_SKEW_SECONDS;
     let renewed = spec.renew_time.as_ref().map(|time| time.0.as_second());
-    spec.holder_identity
-        .as_ref()
-        .is_some_and(|holder| !holder.is_empty())
+    spec.holder_identity.as_ref().is_some_and(|holder| !holder.is_empty())
         && renewed.is_some_and(|renewed| now.saturating_sub(renewed) <= duration)
 }
 
@@ -166,11 +164,7 @@ mod tests {
             (Some(runs()), Some(vec![]), None),
             (Some(vec![]), Some(held()), None),
             (Some(vec![]), None, Some("NoOperator")),
-            (
-                Some(vec![pod("False", &[])]),
-                Some(old()),
-                Some("NoOperator"),
-            ),
+            (Some(vec![pod("False", &[])]), Some(old()), Some("NoOperator")),
             (Some(vec![]), Some(released()), Some("NoOperator")),
             (Some(runs()), Some(old()), Some("OperatorStopped")),
             (None, Some(released()), Some("OperatorStopped")),
@@ -190,10 +184,7 @@ mod tests {
         assert_eq!(with(&[&["--watch-namespace=web,lan"]]), not_watched);
         assert_eq!(with(&[&["--watch-namespace", "shopping"]]), not_watched);
         assert_eq!(with(&[&["--watch-namespace=web,shop"]]), None);
-        assert_eq!(
-            with(&[&["--watch-namespace=web", "--watch-namespace=shop"]]),
-            None
-        );
+        assert_eq!(with(&[&["--watch-namespace=web", "--watch-namespace=shop"]]), None);
         // A second operator watches all namespaces.
         assert_eq!(with(&[&["--watch-namespace=web"], &["--log=info"]]), None);
     }

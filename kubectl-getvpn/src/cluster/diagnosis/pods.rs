@@ -12,16 +12,10 @@ pub(super) fn check(pod: &Pod, pending_volumes: &[PendingVolume], findings: &mut
     };
     let name = pod.name_any();
     let mut recorder = FindingRecorder::new("Pod", &name, findings);
-    for container in status
-        .init_container_statuses
-        .iter()
-        .chain(&status.container_statuses)
-        .flatten()
+    for container in
+        status.init_container_statuses.iter().chain(&status.container_statuses).flatten()
     {
-        let Some(waiting) = container
-            .state
-            .as_ref()
-            .and_then(|state| state.waiting.as_ref())
+        let Some(waiting) = container.state.as_ref().and_then(|state| state.waiting.as_ref())
         else {
             continue;
         };
@@ -58,10 +52,8 @@ pub(super) fn check(pod: &Pod, pending_volumes: &[PendingVolume], findings: &mut
 }
 
 fn report_pending_volume(volume: &PendingVolume, findings: &mut Vec<Finding>) {
-    let mut message = format!(
-        "key server `{}` cannot start until this claim has a volume",
-        volume.pod
-    );
+    let mut message =
+        format!("key server `{}` cannot start until this claim has a volume", volume.pod);
     if let Some(cause) = &volume.cause {
         message = format!("{message}: {cause}");
     }

@@ -46,9 +46,7 @@ impl Resource {
     }
 
     pub fn namespace(&self) -> &str {
-        self.json["metadata"]["namespace"]
-            .as_str()
-            .unwrap_or_default()
+        self.json["metadata"]["namespace"].as_str().unwrap_or_default()
     }
 
     /// Returns the resource if it is a valid GetVpnGroup.
@@ -82,16 +80,9 @@ impl Resource {
     /// Returns the namespaces that this resource refers to. A GetVpnGroup lists the namespaces that
     /// use the group. A GroupMember refers to `groupRef.namespace`.
     pub fn referenced_namespaces(&self) -> impl Iterator<Item = &str> {
-        let shared = self
-            .as_group()
-            .and_then(|group| group.status.as_ref()?.namespaces.as_ref());
-        let referenced = self
-            .as_member()
-            .and_then(|member| member.spec.group_ref.namespace.as_ref());
-        shared
-            .into_iter()
-            .flatten()
-            .chain(referenced)
-            .map(String::as_str)
+        let shared = self.as_group().and_then(|group| group.status.as_ref()?.namespaces.as_ref());
+        let referenced =
+            self.as_member().and_then(|member| member.spec.group_ref.namespace.as_ref());
+        shared.into_iter().flatten().chain(referenced).map(String::as_str)
     }
 }

@@ -26,14 +26,8 @@ pub(super) fn resource(mut json: Value) -> Resource {
         Some("GetVpnGroup") => json!({"groupID": 7, "keyServers": {}}),
         _ => json!({"groupRef": {"name": "wan"}}),
     };
-    fill(
-        &mut json,
-        &json!({"apiVersion": "getvpn.dev/v1alpha1", "spec": spec}),
-    );
-    for condition in json["status"]["conditions"]
-        .as_array_mut()
-        .expect("conditions")
-    {
+    fill(&mut json, &json!({"apiVersion": "getvpn.dev/v1alpha1", "spec": spec}));
+    for condition in json["status"]["conditions"].as_array_mut().expect("conditions") {
         condition["lastTransitionTime"] = "2026-01-01T00:00:00Z".into();
     }
     Resource::parse(json)

@@ -13,10 +13,7 @@ fn group(conditions: &Value) -> Resource {
 }
 
 fn reasons(snapshot: &NamespaceSnapshot) -> Vec<String> {
-    diagnose(snapshot)
-        .into_iter()
-        .map(|finding| finding.reason)
-        .collect()
+    diagnose(snapshot).into_iter().map(|finding| finding.reason).collect()
 }
 
 #[test]
@@ -95,10 +92,7 @@ fn pods_without_a_permit_rule_are_an_error_in_diagnose_and_status() {
     let mut row = json!(group(&ready));
     assert_eq!(diagnose_group(&row, Vec::new())[0].reason, "ParseFailed");
     row["groupMembersError"] = "forbidden".into();
-    assert_eq!(
-        diagnose_group(&row, Vec::new())[0].reason,
-        "GroupMembersUnread"
-    );
+    assert_eq!(diagnose_group(&row, Vec::new())[0].reason, "GroupMembersUnread");
 }
 
 // GET VPN row 225
@@ -168,24 +162,14 @@ fn unencrypted_packets_are_reported_while_their_senders_are_active() {
     let sender = |reason: &str, ago: u64| json!({"source": "10.1.0.9", "reason": reason, "packets": 17, "lastSeenSeconds": ago});
     let findings = diagnose_with(json!([sender("clear", 4)]));
     assert_eq!(findings.len(), 1, "{findings:?}");
-    assert!(
-        findings[0].message.ends_with("from 10.1.0.9 4 s ago"),
-        "{findings:?}"
-    );
+    assert!(findings[0].message.ends_with("from 10.1.0.9 4 s ago"), "{findings:?}");
     assert!(findings[0].is_problem());
     assert!(!diagnose_with(json!([sender("clear", 300)]))[0].is_problem());
     let mut named = sender("clear", 4);
     named["sourceName"] = json!("pod edge/ingress");
     let message = &diagnose_with(json!([named]))[0].message;
-    assert!(
-        message.ends_with("from pod edge/ingress (10.1.0.9) 4 s ago"),
-        "{message}"
-    );
-    for offenders in [
-        json!([]),
-        json!([sender("clear", 900)]),
-        json!([sender("replayed", 4)]),
-    ] {
+    assert!(message.ends_with("from pod edge/ingress (10.1.0.9) 4 s ago"), "{message}");
+    for offenders in [json!([]), json!([sender("clear", 900)]), json!([sender("replayed", 4)])] {
         assert_eq!(diagnose_with(offenders.clone()), [], "{offenders}");
     }
 }
@@ -242,10 +226,8 @@ fn a_key_server_without_quorum_or_response_is_an_error() {
     };
     assert_eq!(reasons(&snapshot), ["NoQuorum", "NoAnswer"]);
     let forbidden = json!({"group": "wan", "error": "secrets is forbidden", "forbidden": true});
-    let snapshot = NamespaceSnapshot {
-        key_servers: vec![forbidden],
-        ..NamespaceSnapshot::default()
-    };
+    let snapshot =
+        NamespaceSnapshot { key_servers: vec![forbidden], ..NamespaceSnapshot::default() };
     assert_eq!(reasons(&snapshot), [""; 0]);
 }
 
@@ -279,16 +261,10 @@ fn each_invalid_input_is_reported_and_the_rest_is_still_checked() {
         key_servers: vec![json!({"name": "wan-ks-0", "role": "Observer"})],
         members: vec![
             ("a".to_owned(), json!({"firewall": {"installed": false}})),
-            (
-                "b".to_owned(),
-                report(json!({"guard": {"installed": false}})),
-            ),
+            ("b".to_owned(), report(json!({"guard": {"installed": false}}))),
         ],
         ..NamespaceSnapshot::default()
     };
-    assert_eq!(
-        reasons(&snapshot),
-        ["NoGuard", "ParseFailed", "ParseFailed", "ParseFailed"]
-    );
+    assert_eq!(reasons(&snapshot), ["NoGuard", "ParseFailed", "ParseFailed", "ParseFailed"]);
     assert_eq!(json!(snapshot.resources), json!([invalid]));
 }

@@ -39,11 +39,7 @@ fn selects_any_pod_template(snapshot: &NamespaceSnapshot, member: &GroupMember) 
     let Some(selector) = &member.spec.pod_selector else {
         return false;
     };
-    !selector.is_empty()
-        && snapshot
-            .template_labels
-            .iter()
-            .any(|labels| selector.matches(labels))
+    !selector.is_empty() && snapshot.template_labels.iter().any(|labels| selector.matches(labels))
 }
 
 #[cfg(test)]
@@ -87,9 +83,6 @@ mod tests {
             ..NamespaceSnapshot::default()
         });
         assert_eq!(findings[0].object, "StatefulSet/wan-ks");
-        assert!(
-            findings[0].message.contains("exceeded quota"),
-            "{findings:?}"
-        );
+        assert!(findings[0].message.contains("exceeded quota"), "{findings:?}");
     }
 }

@@ -75,16 +75,12 @@ pub(super) fn check(state: &ClusterState, report: &mut Report) {
         state.config_map_value("calico-config", "veth_mtu"),
     ];
     // Cilium and Calico use 0 to mean "detect the MTU automatically". Skip that value.
-    report.cluster.mtu = settings
-        .into_iter()
-        .filter_map(|text| text?.parse().ok())
-        .find(|mtu| *mtu != 0);
+    report.cluster.mtu =
+        settings.into_iter().filter_map(|text| text?.parse().ok()).find(|mtu| *mtu != 0);
     if let Some(mtu @ ..MIN_POD_MTU) = report.cluster.mtu {
         let message = format!("a pod MTU of {mtu} leaves less than 1280 bytes after encryption");
         let remedy = format!("raise the MTU to {MIN_POD_MTU} if pods use IPv6");
-        report
-            .finding_recorder("Cluster", "network")
-            .add_warning("SmallMTU", &message, &remedy);
+        report.finding_recorder("Cluster", "network").add_warning("SmallMTU", &message, &remedy);
     }
 }
 
@@ -114,24 +110,14 @@ fn detect_proxy_mode(state: &ClusterState) -> Option<String> {
 
 /// Returns the CNI configuration and binary directories, based on a DaemonSet's `hostPath` volumes.
 fn mounted_cni_directories(daemon_set: &DaemonSet) -> Option<[&str; 2]> {
-    let volumes = daemon_set
-        .spec
-        .as_ref()?
-        .template
-        .spec
-        .as_ref()?
-        .volumes
-        .as_ref()?;
+    let volumes = daemon_set.spec.as_ref()?.template.spec.as_ref()?.volumes.as_ref()?;
     let find = |suffixes: &[&str]| {
         volumes
             .iter()
             .filter_map(|volume| Some(volume.host_path.as_ref()?.path.trim_end_matches('/')))
             // Skip paths with special characters, because the report prints them in a shell
             // command.
-            .filter(|path| {
-                path.chars()
-                    .all(|it| it.is_ascii_alphanumeric() || "/._-".contains(it))
-            })
+            .filter(|path| path.chars().all(|it| it.is_ascii_alphanumeric() || "/._-".contains(it)))
             .find(|path| suffixes.iter().any(|suffix| path.ends_with(suffix)))
     };
     Some([find(&["/net.d"])?, find(&["/bin", "/data/cni"])?])
@@ -141,10 +127,8 @@ fn check_cni_directories(state: &ClusterState, plugins: &[&DaemonSet], report: &
     let of_plugin = plugins.iter().find_map(|it| mounted_cni_directories(it));
     let of_agent = state.node_agent().and_then(mounted_cni_directories);
     if let Some(directories) = of_plugin.or(of_agent) {
-        [
-            report.cluster.cni_config_directory,
-            report.cluster.cni_binary_directory,
-        ] = directories.map(|it| Some(it.to_owned()));
+        [report.cluster.cni_config_directory, report.cluster.cni_binary_directory] =
+            directories.map(|it| Some(it.to_owned()));
         // The Helm value `platform=k3s` selects k3s's built-in CNI directories. Do not recommend it
         // if the cluster runs a separate CNI plugin with its own directories.
         if of_plugin.is_some() && state.platform() == Some("k3s") {

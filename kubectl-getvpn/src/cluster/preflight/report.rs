@@ -41,11 +41,10 @@ pub(super) struct ClusterSummary {
 impl Report {
     /// Removes the findings that an installation resolves, or must be able to repair.
     pub fn plan_installation(&mut self, adds_agents: bool) {
-        self.findings
-            .retain(|finding| match finding.reason.as_str() {
-                "PodSecurityForbids" | "QuotaForbids" => !adds_agents,
-                _ => true,
-            });
+        self.findings.retain(|finding| match finding.reason.as_str() {
+            "PodSecurityForbids" | "QuotaForbids" => !adds_agents,
+            _ => true,
+        });
         for finding in &mut self.findings {
             // These concern single namespaces, or agents that an upgrade may repair or remove.
             if ["PodSecurityForbids", "QuotaForbids"].contains(&finding.reason.as_str())
@@ -80,11 +79,8 @@ impl Report {
         remedy: &str,
     ) {
         self.agents_unsupported = true;
-        let severity = state
-            .node_agent()
-            .map_or(Severity::Warning, |_| Severity::Error);
-        self.finding_recorder("Cluster", "node-agents")
-            .add(severity, reason, message, remedy);
+        let severity = state.node_agent().map_or(Severity::Warning, |_| Severity::Error);
+        self.finding_recorder("Cluster", "node-agents").add(severity, reason, message, remedy);
     }
 }
 
@@ -107,20 +103,10 @@ impl fmt::Display for Report {
                     .map(|exists| if exists { "yes" } else { "no" }.to_owned()),
             ),
         ] {
-            let value = value
-                .as_deref()
-                .filter(|it| !it.is_empty())
-                .unwrap_or("not detected");
+            let value = value.as_deref().filter(|it| !it.is_empty()).unwrap_or("not detected");
             writeln!(formatter, "{name:22}{}", value.escape_debug())?;
         }
-        for Finding {
-            severity,
-            object,
-            reason,
-            message,
-            remedy,
-        } in &self.findings
-        {
+        for Finding { severity, object, reason, message, remedy } in &self.findings {
             let message = message.replace(char::is_control, " ");
             writeln!(
                 formatter,
@@ -131,12 +117,7 @@ impl fmt::Display for Report {
         for (key, value) in &self.helm_values {
             writeln!(formatter, "  --set {key}={value}")?;
         }
-        let count = |severity| {
-            self.findings
-                .iter()
-                .filter(|it| it.severity == severity)
-                .count()
-        };
+        let count = |severity| self.findings.iter().filter(|it| it.severity == severity).count();
         let verdict = match (count(Severity::Error), count(Severity::Warning)) {
             (0, 0) => "Passed: no check found a problem".to_owned(),
             (0, warnings) => format!("Passed with {}", counted(warnings, "warning", "warnings")),

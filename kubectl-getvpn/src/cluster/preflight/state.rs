@@ -7,12 +7,8 @@ use k8s_openapi::api::storage::v1::StorageClass;
 use kube::ResourceExt;
 
 /// Names of the ConfigMaps in which network plugins and kube-proxy keep their settings.
-pub const NETWORK_CONFIG_MAPS: [&str; 4] = [
-    "calico-config",
-    "cilium-config",
-    "kube-proxy",
-    "kube-proxy-config",
-];
+pub const NETWORK_CONFIG_MAPS: [&str; 4] =
+    ["calico-config", "cilium-config", "kube-proxy", "kube-proxy-config"];
 
 const NODE_AGENT: &str = "getvpn-node-agent";
 
@@ -44,21 +40,16 @@ impl ClusterState {
         let is_privileged = |set: &&DaemonSet| {
             let pod = set.spec.as_ref().and_then(|it| it.template.spec.as_ref());
             pod.is_some_and(|it| it.host_network == Some(true))
-                && set
-                    .status
-                    .as_ref()
-                    .is_some_and(|it| it.current_number_scheduled > 0)
+                && set.status.as_ref().is_some_and(|it| it.current_number_scheduled > 0)
         };
         let privileged = self.daemon_sets.iter().filter(is_privileged);
         let mut trusted = Vec::from_iter(privileged.map(ResourceExt::namespace));
         trusted.extend(["kube-system", operator_namespace].map(|it| Some(it.to_owned())));
-        self.daemon_sets
-            .retain(|it| match it.name_any().contains(NODE_AGENT) {
-                true => it.metadata.namespace.as_deref() == Some(operator_namespace),
-                false => trusted.contains(&it.metadata.namespace),
-            });
-        self.config_maps
-            .retain(|it| trusted.contains(&it.metadata.namespace));
+        self.daemon_sets.retain(|it| match it.name_any().contains(NODE_AGENT) {
+            true => it.metadata.namespace.as_deref() == Some(operator_namespace),
+            false => trusted.contains(&it.metadata.namespace),
+        });
+        self.config_maps.retain(|it| trusted.contains(&it.metadata.namespace));
     }
 
     pub(super) fn has_list_permission(&self, resource: &str) -> bool {
@@ -68,10 +59,7 @@ impl ClusterState {
     /// Finds a DaemonSet whose name contains `part`. Kubernetes distributions add prefixes and
     /// suffixes, so an exact match would fail.
     pub(super) fn find_daemon_set(&self, part: &str) -> Option<&DaemonSet> {
-        let matching = self
-            .daemon_sets
-            .iter()
-            .filter(|it| it.name_any().contains(part));
+        let matching = self.daemon_sets.iter().filter(|it| it.name_any().contains(part));
         matching.min_by_key(|it| it.name_any().len())
     }
 
@@ -80,10 +68,7 @@ impl ClusterState {
     }
 
     pub(super) fn config_map_value(&self, config_map: &str, key: &str) -> Option<&str> {
-        let found = self
-            .config_maps
-            .iter()
-            .find(|it| it.name_any() == config_map)?;
+        let found = self.config_maps.iter().find(|it| it.name_any() == config_map)?;
         Some(found.data.as_ref()?.get(key)?)
     }
 
@@ -96,11 +81,8 @@ impl ClusterState {
 
     /// Returns the Helm chart's `platform` value for this cluster.
     pub(super) fn platform(&self) -> Option<&'static str> {
-        let by_version = ["gke", "k3s"]
-            .into_iter()
-            .find(|name| self.version.contains(name));
-        by_version.or(self
-            .has_node_label_or_annotation("node.openshift.io/os_id")
-            .then_some("openshift"))
+        let by_version = ["gke", "k3s"].into_iter().find(|name| self.version.contains(name));
+        by_version
+            .or(self.has_node_label_or_annotation("node.openshift.io/os_id").then_some("openshift"))
     }
 }

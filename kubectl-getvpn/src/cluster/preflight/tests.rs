@@ -35,37 +35,21 @@ fn daemon_set(name: &str, binaries: &str) -> DaemonSet {
 #[track_caller]
 fn expect(state: &ClusterState, findings: &[&str], values: &Value) {
     let report = check(state);
-    let found = report
-        .findings
-        .iter()
-        .map(|it| format!("{:?} {}", it.severity, it.reason));
+    let found = report.findings.iter().map(|it| format!("{:?} {}", it.severity, it.reason));
     assert_eq!(Vec::from_iter(found), findings);
     let mut chosen = report.helm_values.clone();
     chosen.retain(|key, _| !key.contains("seLinux"));
     assert_eq!(json!(chosen), *values);
     assert_eq!(report.passed, !findings.concat().contains("Error"));
     let text = report.to_string();
-    let verdict = if report.passed {
-        "Passed"
-    } else {
-        "Failed: fix "
-    };
-    assert!(
-        text.lines()
-            .last()
-            .is_some_and(|it| it.starts_with(verdict)),
-        "{text}"
-    );
+    let verdict = if report.passed { "Passed" } else { "Failed: fix " };
+    assert!(text.lines().last().is_some_and(|it| it.starts_with(verdict)), "{text}");
 }
 
 #[test]
 fn versions_select_the_platform_and_reject_old_clusters() {
     expect(&cluster("v1.31.0", "cri-o://1.31.1"), &[], &json!({}));
-    expect(
-        &cluster("v1.34.1+k3s1", "containerd://2.0.4-k3s2"),
-        &[],
-        &json!({ "platform": "k3s" }),
-    );
+    expect(&cluster("v1.34.1+k3s1", "containerd://2.0.4-k3s2"), &[], &json!({ "platform": "k3s" }));
     expect(
         &cluster("v1.30.9-gke.1", "docker://27.1.1"),
         &["Error KubernetesTooOld", "Warning UnsupportedRuntime"],
@@ -110,11 +94,7 @@ fn restricted_namespaces_need_node_agents_that_the_plugin_allows() {
     state.config_maps = parse(json!([{ "metadata": { "name": "cilium-config" }, "data": data }]));
     expect(
         &state,
-        &[
-            "Error PodSecurityForbids",
-            "Warning SmallMTU",
-            "Warning ExclusivePlugin",
-        ],
+        &["Error PodSecurityForbids", "Warning SmallMTU", "Warning ExclusivePlugin"],
         &json!({}),
     );
     assert_eq!(check(&state).cluster.proxy_mode.as_deref(), Some("Cilium"));
@@ -172,22 +152,16 @@ fn reports_meshes_quotas_and_the_proxy_mode() {
         &json!({ "nodeAgent.enabled": "true" }),
     );
     let text = check(&state).to_string();
-    for part in [
-        "kube-proxy (iptables)",
-        "Mesh/Istio",
-        "  --set nodeAgent.enabled=true\n",
-    ] {
+    for part in ["kube-proxy (iptables)", "Mesh/Istio", "  --set nodeAgent.enabled=true\n"] {
         assert!(text.contains(part), "{text}");
     }
 }
 
 #[test]
 fn objects_that_a_tenant_can_create_are_ignored() {
-    for (namespace, is_running, is_trusted) in [
-        ("dev", false, false),
-        ("dev", true, true),
-        ("kube-system", false, true),
-    ] {
+    for (namespace, is_running, is_trusted) in
+        [("dev", false, false), ("dev", true, true), ("kube-system", false, true)]
+    {
         let mut state = cluster("v1.34.1", "containerd://1.7.0");
         state.daemon_sets = parse(json!([{
             "metadata": { "name": "cilium", "namespace": namespace },
@@ -195,10 +169,6 @@ fn objects_that_a_tenant_can_create_are_ignored() {
             "status": { "currentNumberScheduled": u8::from(is_running) },
         }]));
         state.remove_untrusted_objects("getvpn-system");
-        assert_eq!(
-            check(&state).cluster.network_plugins == ["Cilium"],
-            is_trusted,
-            "{namespace}"
-        );
+        assert_eq!(check(&state).cluster.network_plugins == ["Cilium"], is_trusted, "{namespace}");
     }
 }

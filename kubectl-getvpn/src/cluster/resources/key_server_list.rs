@@ -114,12 +114,8 @@ fn build_key_server_row(
     }
     match response {
         Ok(status) => {
-            let registered: u32 = status
-                .groups
-                .iter()
-                .filter(|it| it.name == group_name)
-                .map(|it| it.members)
-                .sum();
+            let registered: u32 =
+                status.groups.iter().filter(|it| it.name == group_name).map(|it| it.members).sum();
             let sent: u64 = status.peers.iter().map(|it| it.messages_sent).sum();
             let received: u64 = status.peers.iter().map(|it| it.messages_received).sum();
             row["role"] = to_json(&status.role);
@@ -179,10 +175,7 @@ mod tests {
             "groups": [], "uptimeSeconds": 60,
         }))
         .expect("a status");
-        let own = PeerStatus {
-            reachable,
-            ..status.peers[1].clone()
-        };
+        let own = PeerStatus { reachable, ..status.peers[1].clone() };
         build_key_server_row(&group, "wan-ks-1", Some(&own), &Ok(status))
     }
 
@@ -203,16 +196,11 @@ mod tests {
         let table = render(output, &rows, KEY_SERVER_COLUMNS);
         let mut lines = table.lines().map(str::split_whitespace);
         let (heading, cells) = (lines.next().expect("names"), lines.next().expect("cells"));
-        heading
-            .map(str::to_owned)
-            .zip(cells.map(str::to_owned))
-            .collect()
+        heading.map(str::to_owned).zip(cells.map(str::to_owned)).collect()
     }
 
     fn has_cell(cells: &[(String, String)], column: &str, cell: &str) -> bool {
-        cells
-            .iter()
-            .any(|(name, value)| name == column && value == cell)
+        cells.iter().any(|(name, value)| name == column && value == cell)
     }
 
     // GET VPN row 48

@@ -75,10 +75,8 @@ async fn list_names<K>(api: Api<K>, selector: Option<&str>) -> Vec<String>
 where
     K: Resource<DynamicType = ()> + Clone + std::fmt::Debug + serde::de::DeserializeOwned,
 {
-    let parameters = ListParams {
-        label_selector: selector.map(str::to_owned),
-        ..ListParams::default()
-    };
+    let parameters =
+        ListParams { label_selector: selector.map(str::to_owned), ..ListParams::default() };
     let found = api.list_metadata(&parameters).await;
     let found = found.map(|found| found.items).unwrap_or_default();
     found.iter().map(ResourceExt::name_any).collect()

@@ -34,12 +34,8 @@ use crate::command::{CommandError, exit_code_for_checks};
 const MAX_PROBED_SERVICE_PORTS: usize = 32;
 
 /// Container names of service mesh sidecars.
-const MESH_PROXIES: [&str; 4] = [
-    "istio-proxy",
-    "linkerd-proxy",
-    "kuma-sidecar",
-    "consul-dataplane",
-];
+const MESH_PROXIES: [&str; 4] =
+    ["istio-proxy", "linkerd-proxy", "kuma-sidecar", "consul-dataplane"];
 
 const PROBE_COLUMNS: &[Column] = &[
     Column::new("FROM", "/from"),
@@ -94,9 +90,7 @@ impl ClusterSession {
             host::is_on_roster(it) && GroupKey::from_member(it) == GroupKey::from_group(&object)
         });
         let hosts = Vec::from_iter(
-            hosts
-                .into_iter()
-                .filter_map(|it| to_probe_target(it, members.first()?.address)),
+            hosts.into_iter().filter_map(|it| to_probe_target(it, members.first()?.address)),
         );
         all.extend_from_slice(&hosts);
         if members.len() + hosts.len() < 2 {
@@ -109,17 +103,10 @@ impl ClusterSession {
         let mut pairs = Vec::new();
         for from in &members {
             for peer in members.iter().filter(|peer| peer.pod != from.pod) {
-                pairs.push((
-                    from,
-                    peer,
-                    protected_flows::find_encrypted_flow(&policy, from, peer),
-                ));
+                pairs.push((from, peer, protected_flows::find_encrypted_flow(&policy, from, peer)));
             }
         }
-        for (from, host) in members
-            .iter()
-            .flat_map(|from| hosts.iter().map(move |it| (from, it)))
-        {
+        for (from, host) in members.iter().flat_map(|from| hosts.iter().map(move |it| (from, it))) {
             match protected_flows::find_encrypted_flow(&policy, from, host) {
                 Some(flow) if flow.protocol == ServiceProtocol::Udp.number() => {
                     runtime::print_error!(
@@ -140,10 +127,7 @@ impl ClusterSession {
         }
         let mut before = BTreeMap::new();
         for MemberUnderTest { pod, .. } in &members {
-            before.insert(
-                pod.clone(),
-                member::fetch_status_report(connection, pod).await?,
-            );
+            before.insert(pod.clone(), member::fetch_status_report(connection, pod).await?);
         }
         let mut probes = Vec::new();
         for (from, peer, flow) in pairs {
@@ -173,10 +157,7 @@ impl ClusterSession {
             try_print!("{}", render_structured(self.output, &all));
         } else {
             probes.extend(services);
-            try_println!(
-                "{}",
-                render(self.output, &to_json_values(&probes), PROBE_COLUMNS)
-            );
+            try_println!("{}", render(self.output, &to_json_values(&probes), PROBE_COLUMNS));
             let table = render(self.output, &to_json_values(&deltas), COUNTER_COLUMNS);
             try_println!("All traffic of these members during the test\n{table}");
             let count = |expected| probes.iter().filter(|it| it.answered == expected).count();
@@ -202,9 +183,8 @@ impl ClusterSession {
         for namespace in BTreeSet::from_iter(clients.iter().map(|it| &it.namespace)) {
             let namespaced = self.connection.with_namespace(namespace);
             let user_policies = format!("!{}", labels::GROUP_LABEL);
-            let policies: Vec<NetworkPolicy> = namespaced
-                .list(Some(&user_policies), "list NetworkPolicies")
-                .await?;
+            let policies: Vec<NetworkPolicy> =
+                namespaced.list(Some(&user_policies), "list NetworkPolicies").await?;
             if policies.is_empty() {
                 services.extend(addresses::list_services(&namespaced).await?);
                 namespaces.push(namespace);
@@ -264,13 +244,8 @@ impl ClusterSession {
                     ports: Some((crds::pod::PROBE_PORT, port)),
                 };
                 probes.push(
-                    send_probe(
-                        &self.connection,
-                        &from.pod,
-                        &format!("Service {name}"),
-                        Some(flow),
-                    )
-                    .await,
+                    send_probe(&self.connection, &from.pod, &format!("Service {name}"), Some(flow))
+                        .await,
                 );
             }
         }
@@ -283,9 +258,7 @@ fn to_probe_target(member: GroupMember, from: IpAddr) -> Option<MemberUnderTest>
         pod: format!("host {}", member.name_any()),
         namespace: member.namespace()?,
         location: Default::default(),
-        address: host::addresses(&member)
-            .into_iter()
-            .find(|it| it.is_ipv4() == from.is_ipv4())?,
+        address: host::addresses(&member).into_iter().find(|it| it.is_ipv4() == from.is_ipv4())?,
         bypass: member.spec.bypass,
         direction: member.spec.direction,
     })
@@ -296,11 +269,7 @@ fn select_members_round_robin(all: &[MemberUnderTest], count: usize) -> Vec<Memb
     let namespaces = all.chunk_by(|a, b| a.namespace == b.namespace);
     let mut ranked: Vec<_> = namespaces.flat_map(|it| it.iter().enumerate()).collect();
     ranked.sort_by_key(|(rank, _)| *rank);
-    let mut chosen: Vec<_> = ranked
-        .into_iter()
-        .take(count)
-        .map(|(_, it)| it.clone())
-        .collect();
+    let mut chosen: Vec<_> = ranked.into_iter().take(count).map(|(_, it)| it.clone()).collect();
     chosen.sort_by(|a, b| a.pod.cmp(&b.pod));
     chosen
 }

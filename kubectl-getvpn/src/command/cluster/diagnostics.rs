@@ -55,11 +55,7 @@ impl ClusterSession {
                 |part: fn(&NamespaceSnapshot) -> usize| facts.values().map(part).sum::<usize>();
             try_println!(
                 "nothing is wrong: {}, {}, {} checked",
-                counted(
-                    count(|facts| facts.resources.len()),
-                    "resource",
-                    "resources"
-                ),
+                counted(count(|facts| facts.resources.len()), "resource", "resources"),
                 counted(count(|facts| facts.pods.len()), "pod", "pods"),
                 counted(count(|facts| facts.members.len()), "member", "members")
             );
@@ -83,16 +79,10 @@ impl ClusterSession {
         } else {
             try_print!(
                 "{}",
-                render(
-                    self.output,
-                    &convert_findings_to_rows(&findings),
-                    FINDING_COLUMNS
-                )
+                render(self.output, &convert_findings_to_rows(&findings), FINDING_COLUMNS)
             );
         }
-        Ok(exit_code_for_checks(
-            !findings.iter().any(|(_, finding)| finding.is_problem()),
-        ))
+        Ok(exit_code_for_checks(!findings.iter().any(|(_, finding)| finding.is_problem())))
     }
 
     /// Collects a diagnostic snapshot of each selected namespace and of its related namespaces. Two
@@ -228,9 +218,8 @@ impl ClusterSession {
 
     async fn list_operator_pods(&self) -> Result<Vec<Value>, ClusterError> {
         let scoped = Installation::find(&self.connection).await?.namespaced;
-        let pods: Vec<Pod> = scoped
-            .list(Some(OPERATOR_SELECTOR), "list the operator's pods")
-            .await?;
+        let pods: Vec<Pod> =
+            scoped.list(Some(OPERATOR_SELECTOR), "list the operator's pods").await?;
         if pods.is_empty() {
             let message = format!("no pod has the labels {OPERATOR_SELECTOR}");
             return Err(ClusterError::Usage(message));
@@ -265,22 +254,18 @@ impl ClusterSession {
             let objects: Vec<Value> = facts.values().flat_map(part).collect();
             dump.add_objects(name, &objects).map_err(&write_error)?;
         }
-        dump.add_objects("events", &to_json_values(&events))
-            .map_err(&write_error)?;
-        dump.add_objects_or_error("operator", &operator)
-            .map_err(&write_error)?;
+        dump.add_objects("events", &to_json_values(&events)).map_err(&write_error)?;
+        dump.add_objects_or_error("operator", &operator).map_err(&write_error)?;
         for (namespace, facts) in &facts {
             for (pod, state) in &facts.members {
                 let name = format!("members/{namespace}.{pod}.json");
-                dump.add_text(&name, &format!("{state:#}"))
-                    .map_err(&write_error)?;
+                dump.add_text(&name, &format!("{state:#}")).map_err(&write_error)?;
             }
         }
         let pods = facts.values().flat_map(|facts| to_json_values(&facts.pods));
         for pod in pods.chain(operator.into_iter().flatten()) {
             let (name, text) = self.fetch_pod_log(&pod).await;
-            dump.add_text(&format!("logs/{name}.log"), &text)
-                .map_err(&write_error)?;
+            dump.add_text(&format!("logs/{name}.log"), &text).map_err(&write_error)?;
         }
         dump.add_text(
             "findings.json",
@@ -303,10 +288,7 @@ impl ClusterSession {
         let namespace = pod["metadata"]["namespace"].as_str().unwrap_or_default();
         let parameters =
             build_log_tail_params(getvpn_container_name(pod), SUPPORT_BUNDLE_LOG_LINES);
-        let pods = self
-            .connection
-            .with_namespace(namespace)
-            .namespaced_api::<Pod>();
+        let pods = self.connection.with_namespace(namespace).namespaced_api::<Pod>();
         let text = pods.logs(name, &parameters).await;
         let text = text
             .unwrap_or_else(|error| format!("cannot read log: {}\n", describe_api_error(&error)));

@@ -27,9 +27,7 @@ impl ClusterSession {
             return Ok(code);
         }
         let is_recorded = async || {
-            let evicted = servers
-                .request(async |client| client.evicted(name).await)
-                .await?;
+            let evicted = servers.request(async |client| client.evicted(name).await).await?;
             let status = get_group(&self.connection, name).await?.status;
             let recorded = status.and_then(|status| status.evicted);
             let has_all = |recorded: EvictedStatus| {
@@ -43,11 +41,9 @@ impl ClusterSession {
         let advice = "The member is evicted until all key servers lose their pods together. Check that the operator runs, and that the group has at most 1,000 evictions";
         let deadline = clock::now() + RECORD_TIMEOUT;
         let subject = "record in the group's status";
-        Ok(
-            match wait_until_or_advise(subject, deadline, advice, is_recorded).await? {
-                true => code,
-                false => exit_code_for_checks(false),
-            },
-        )
+        Ok(match wait_until_or_advise(subject, deadline, advice, is_recorded).await? {
+            true => code,
+            false => exit_code_for_checks(false),
+        })
     }
 }

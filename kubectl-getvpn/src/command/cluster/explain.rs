@@ -95,13 +95,7 @@ impl ClusterSession {
             try_print!("{}", render_structured(self.output, &explanations));
             return Ok(ExitCode::SUCCESS);
         }
-        for PacketExplanation {
-            from,
-            to,
-            service,
-            result,
-        } in explanations
-        {
+        for PacketExplanation { from, to, service, result } in explanations {
             let through = service.map(|it| format!(" through Service {it}"));
             try_println!("{from} to {to}{}: {result}", through.unwrap_or_default());
         }
@@ -129,19 +123,11 @@ async fn list_groups_for_links(
     let mut groups = Vec::new();
     for (member, _) in ends.iter().flat_map(|end| &end.groups) {
         let key = GroupKey::from_member(member);
-        if !listed
-            .iter()
-            .any(|group| GroupKey::from_group(group) == key)
-        {
+        if !listed.iter().any(|group| GroupKey::from_group(group) == key) {
             let namespaced = connection.with_namespace(key.namespace);
             listed.push(resources::get_group(&namespaced, key.name).await?);
         }
-        groups.extend(
-            listed
-                .iter()
-                .find(|group| GroupKey::from_group(group) == key)
-                .cloned(),
-        );
+        groups.extend(listed.iter().find(|group| GroupKey::from_group(group) == key).cloned());
     }
     groups.extend_from_slice(listed);
     Ok(groups)
@@ -170,9 +156,7 @@ async fn resolve_address_and_pod(
     if let Some(host) = object_reference::resolve_host(&namespaced, text).await? {
         let rejected = || ClusterError::Usage(format!("the operator has not accepted `{text}`"));
         return Ok((
-            *operator_core::resources::host::addresses(&host)
-                .first()
-                .ok_or_else(rejected)?,
+            *operator_core::resources::host::addresses(&host).first().ok_or_else(rejected)?,
             None,
         ));
     }
@@ -198,9 +182,7 @@ async fn resolve_service(
             .with_all_namespaces()
             .list(None, "look up an address among all Services")
             .await?;
-        return Ok(all
-            .into_iter()
-            .find(|it| cluster_ips_of_service(it).contains(&address)));
+        return Ok(all.into_iter().find(|it| cluster_ips_of_service(it).contains(&address)));
     }
     let (namespaced, text) = split_namespace(connection, text);
     let Some(name) = object_reference::parse_service(text) else {
@@ -228,21 +210,15 @@ async fn simulate_service_dnat(
         (namespaced_name(service), original.ports.unzip());
     let all = build_pod_dnat_table(&list_services(connection).await?, location, &[]).services;
     let mut found = Vec::new();
-    for port in all
-        .iter()
-        .filter(|it| it.name == name)
-        .flat_map(|it| &it.ports)
-    {
+    for port in all.iter().filter(|it| it.name == name).flat_map(|it| &it.ports) {
         let protocol = port.protocol.number();
         if original.protocol.is_some_and(|it| it != protocol)
             || destination_port.is_some_and(|it| it != port.port)
         {
             continue;
         }
-        for endpoint in port
-            .endpoints
-            .iter()
-            .filter(|it| it.address.is_ipv4() == original.source.is_ipv4())
+        for endpoint in
+            port.endpoints.iter().filter(|it| it.address.is_ipv4() == original.source.is_ipv4())
         {
             let query = PacketQuery {
                 destination: endpoint.address,
@@ -271,10 +247,7 @@ async fn load_packet_endpoint(
             let namespaced = connection.with_namespace(&pod.namespace().unwrap_or_default());
             let members: Vec<GroupMember> = namespaced.list(None, "list GroupMembers").await?;
             let selecting = group_members_for_pod(pod, &SelectorIndex::new(&members));
-            (
-                namespaced_name(pod),
-                selecting.into_iter().cloned().collect(),
-            )
+            (namespaced_name(pod), selecting.into_iter().cloned().collect())
         }
         None => match hosts::list_hosts(connection)
             .await?
@@ -294,9 +267,5 @@ async fn load_packet_endpoint(
                 .await?;
         groups.push((member, policy));
     }
-    Ok(PacketEndpoint {
-        name,
-        groups,
-        is_unknown,
-    })
+    Ok(PacketEndpoint { name, groups, is_unknown })
 }

@@ -31,15 +31,9 @@ impl ClusterSession {
         let (mut objects, mut pages) = (Vec::new(), Vec::new());
         for member in &members {
             let status = member.status.as_ref().and_then(|it| it.exposure.as_ref());
-            let mut rows = status
-                .map(|it| peers.aggregate_flows(&it.flows))
-                .unwrap_or_default();
+            let mut rows = status.map(|it| peers.aggregate_flows(&it.flows)).unwrap_or_default();
             rows.retain(|it| !if_strict || it.is_inbound_from_non_member());
-            let exceptions = if if_strict {
-                build_bypass_entries(&rows)
-            } else {
-                BTreeMap::new()
-            };
+            let exceptions = if if_strict { build_bypass_entries(&rows) } else { BTreeMap::new() };
             let mut page = format!(
                 "GroupMember {}: {}\n",
                 namespaced_name(member),
@@ -53,9 +47,7 @@ impl ClusterSession {
                 page += "\nTo allow these flows, add this to its `spec`:\n\n";
                 page += &render_structured(OutputFormat::Yaml, &exceptions);
             }
-            let unselectable = rows
-                .iter()
-                .filter(|it| if_strict && it.is_unselectable_pod());
+            let unselectable = rows.iter().filter(|it| if_strict && it.is_unselectable_pod());
             let unselectable = sorted_unique(unselectable.map(|it| it.peer.as_str())).join(", ");
             if !unselectable.is_empty() {
                 page += &format!(
@@ -110,10 +102,7 @@ fn describe_monitoring_coverage(status: Option<&ExposureStatus>) -> String {
         return "not observed; flows are reported only by running pods that a member-to-member rule covers"
             .to_owned();
     };
-    let (since, updated) = (
-        format_age(&status.since_time),
-        format_age(&status.update_time),
-    );
+    let (since, updated) = (format_age(&status.since_time), format_age(&status.update_time));
     let mut lines = vec![format!(
         "observed for {since}, updated {updated} ago; a flow is listed for an hour after its last packet"
     )];
@@ -132,19 +121,11 @@ fn render_flow_table(rows: &[UnencryptedFlowRow], edges: &[Edge], if_strict: boo
     if rows.is_empty() {
         return format!(
             "No {} was seen.\n",
-            if if_strict {
-                "connection from an outsider"
-            } else {
-                "unencrypted flow"
-            }
+            if if_strict { "connection from an outsider" } else { "unencrypted flow" }
         );
     }
     let cells = |row: &UnencryptedFlowRow| {
-        let direction = if row.direction == FlowDirection::Inbound {
-            "in"
-        } else {
-            "out"
-        };
+        let direction = if row.direction == FlowDirection::Inbound { "in" } else { "out" };
         let port = format_port(row.protocol_number, row.port);
         let treatment = match row.reason {
             ExposureReason::Outsider => Treatment::Outsider,
@@ -158,10 +139,7 @@ fn render_flow_table(rows: &[UnencryptedFlowRow], edges: &[Edge], if_strict: boo
                 == (&row.workload, row.direction, row.protocol_number, row.port)
                 && row.peer.ends_with(&it.peer)
         };
-        let exceptions = edges
-            .iter()
-            .filter(is_same)
-            .filter_map(|it| it.exception.clone());
+        let exceptions = edges.iter().filter(is_same).filter_map(|it| it.exception.clone());
         vec![
             row.workload.clone(),
             row.peer.clone(),
@@ -170,8 +148,6 @@ fn render_flow_table(rows: &[UnencryptedFlowRow], edges: &[Edge], if_strict: boo
             describe_reason(treatment, &exceptions.collect()),
         ]
     };
-    let headings = ["WORKLOAD", "PEER", "PORT", "LAST-SEEN", "REASON"]
-        .map(str::to_owned)
-        .to_vec();
+    let headings = ["WORKLOAD", "PEER", "PORT", "LAST-SEEN", "REASON"].map(str::to_owned).to_vec();
     align_columns(std::iter::once(headings).chain(rows.iter().map(cells)))
 }

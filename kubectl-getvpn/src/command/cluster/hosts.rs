@@ -116,11 +116,7 @@ impl ClusterSession {
         if !args.pod_networks.is_empty() {
             spec["host"]["podNetworks"] = json!(args.pod_networks);
         }
-        if let Some(existing) = api
-            .get_opt(name)
-            .await
-            .map_err(failed())?
-            .filter(|_| !args.dry_run)
+        if let Some(existing) = api.get_opt(name).await.map_err(failed())?.filter(|_| !args.dry_run)
         {
             check_replaceable(&existing, args.replace)?;
             // An interrupted `member remove` leaves this, and the new host would send plaintext.
@@ -183,13 +179,8 @@ impl ClusterSession {
         let member = find_host(&self.connection, name).await?.ok_or_else(|| {
             CommandError::usage_error(format!("there is no host `{name}` that `member add` added; `kubectl get groupmembers -A` lists all GroupMembers"))
         })?;
-        let connection = self
-            .connection
-            .with_namespace(&member.namespace().unwrap_or_default());
-        let (api, deadline) = (
-            connection.namespaced_api::<GroupMember>(),
-            clock::now() + timeout,
-        );
+        let connection = self.connection.with_namespace(&member.namespace().unwrap_or_default());
+        let (api, deadline) = (connection.namespaced_api::<GroupMember>(), clock::now() + timeout);
         let has_steps =
             !now && host::is_on_roster(&member) && host::current_name(&member).is_some();
         let scope = Scope::object(&connection.namespace, name);
@@ -230,9 +221,8 @@ impl ClusterSession {
         let is_gone = async || {
             let left =
                 (api.get_opt(name).await).map_err(ClusterError::wrap_api_error(&operation))?;
-            Ok(left.map_or(Ok(()), |_| {
-                Err("waiting for the operator and the key servers".to_owned())
-            }))
+            Ok(left
+                .map_or(Ok(()), |_| Err("waiting for the operator and the key servers".to_owned())))
         };
         let advice = "The host has the group's keys until then; run `kubectl getvpn diagnose`";
         let is_done =
@@ -258,11 +248,7 @@ impl ClusterSession {
             ("Group", GroupKey::from_member(member).to_string()),
             (
                 "Ready",
-                format!(
-                    "{}: {}",
-                    ready["status"] == "True",
-                    format_json_value(&ready["message"])
-                ),
+                format!("{}: {}", ready["status"] == "True", format_json_value(&ready["message"])),
             ),
             (
                 "Addresses",
@@ -272,22 +258,14 @@ impl ClusterSession {
             ("Joined", format_json_value(&status["host"]["joinTime"])),
             ("Version", format_json_value(&status["host"]["version"])),
         ];
-        try_println!(
-            "{}",
-            render_section(&format!("Host {}", namespaced_name(member)), &lines)
-        );
+        try_println!("{}", render_section(&format!("Host {}", namespaced_name(member)), &lines));
         try_println!("`gm-sidecar status` on the host shows its keys and packet counts.");
         Ok(ExitCode::SUCCESS)
     }
 
     /// Returns the identity of the host `name`, or `name` itself if there is no such host.
     pub(super) async fn resolve_identity(&self, name: String) -> String {
-        let member = self
-            .connection
-            .namespaced_api::<GroupMember>()
-            .get(&name)
-            .await
-            .ok();
+        let member = self.connection.namespaced_api::<GroupMember>().get(&name).await.ok();
         member
             .as_ref()
             .and_then(host::current_name)
@@ -306,10 +284,7 @@ fn check_replaceable(existing: &GroupMember, replace: bool) -> Result<(), Comman
         }
         Some(_) => return Ok(()),
     };
-    Err(CommandError::usage_error(format!(
-        "GroupMember {} {problem}",
-        namespaced_name(existing)
-    )))
+    Err(CommandError::usage_error(format!("GroupMember {} {problem}", namespaced_name(existing))))
 }
 
 async fn wait_until_accepted(connection: &Connection, name: &str) -> Result<(), CommandError> {
@@ -323,9 +298,7 @@ async fn wait_until_accepted(connection: &Connection, name: &str) -> Result<(), 
                 && status["migration"]["lastHandledRetry"].is_null()
         };
         if let Some(rejection) = array_items(&status["conditions"]).find(is_rejection) {
-            return Err(CommandError::usage_error(format_json_value(
-                &rejection["message"],
-            )));
+            return Err(CommandError::usage_error(format_json_value(&rejection["message"])));
         }
         if status["host"].is_object() {
             return Ok(());

@@ -45,10 +45,7 @@ impl ClusterSession {
         let mut connection = self.connection.clone();
         connection.operator_namespace = connection.operator_namespace.or(cluster.namespace.clone());
         let system = Installation::find(&connection).await?.namespaced;
-        let (helm, release) = (
-            Helm::new(cluster, &system.namespace),
-            find_release(&system).await?,
-        );
+        let (helm, release) = (Helm::new(cluster, &system.namespace), find_release(&system).await?);
         let existing = helm.read_values(&release)?;
 
         let mut report = preflight::check(&self.read_cluster_state(&[]).await?);
@@ -64,10 +61,7 @@ impl ClusterSession {
         }
         let Some(chart) = chart.filter(|_| !arguments.dry_run) else {
             let format = Some(self.output).filter(|format| format.is_structured());
-            try_print!(
-                "{}",
-                render_structured(format.unwrap_or(OutputFormat::Yaml), &values)
-            );
+            try_print!("{}", render_structured(format.unwrap_or(OutputFormat::Yaml), &values));
             return Ok(ExitCode::SUCCESS);
         };
 
@@ -101,10 +95,7 @@ impl ClusterSession {
 
 /// Returns the name of the Helm release that has the operator, or the name for a new one.
 async fn find_release(system: &Connection) -> Result<String, CommandError> {
-    let found = system
-        .namespaced_api::<Deployment>()
-        .get_opt(OPERATOR_NAME)
-        .await;
+    let found = system.namespaced_api::<Deployment>().get_opt(OPERATOR_NAME).await;
     let Some(operator) = found.map_err(ClusterError::wrap_api_error("find the operator"))? else {
         return Ok(DEFAULT_RELEASE.to_owned());
     };
@@ -123,11 +114,7 @@ async fn list_group_namespaces(system: &Connection) -> Result<Vec<String>, Clust
     let groups = Api::<GetVpnGroup>::all(system.client.clone());
     let groups = match groups.list_metadata(&ListParams::default()).await {
         Err(kube::Error::Api(status)) if status.code == 404 => Vec::new(),
-        listed => {
-            listed
-                .map_err(ClusterError::wrap_api_error("list GetVpnGroups"))?
-                .items
-        }
+        listed => listed.map_err(ClusterError::wrap_api_error("list GetVpnGroups"))?.items,
     };
     let namespaces = groups.iter().filter_map(ResourceExt::namespace);
     Ok(sorted_unique(namespaces.chain([system.namespace.clone()])))
@@ -155,9 +142,7 @@ fn choose_values(
     for (key, value) in &report.helm_values {
         let is_for_agents = key.starts_with("nodeAgent.") || *key == "platform";
         if is_new || (adds_agents && is_for_agents) {
-            let field = key
-                .split('.')
-                .fold(&mut values, |parent, name| &mut parent[name]);
+            let field = key.split('.').fold(&mut values, |parent, name| &mut parent[name]);
             if field.is_null() {
                 *field = json!(value);
             }
@@ -186,14 +171,8 @@ async fn check_writes(
         let resource = ApiResource::from_gvk(&kind);
         let client = system.client.clone();
         let (api, scope) = match &object.metadata.namespace {
-            Some(name) => (
-                Api::namespaced_with(client, name, &resource),
-                Scope::namespace(name),
-            ),
-            None => (
-                Api::<DynamicObject>::all_with(client, &resource),
-                Scope::cluster(),
-            ),
+            Some(name) => (Api::namespaced_with(client, name, &resource), Scope::namespace(name)),
+            None => (Api::<DynamicObject>::all_with(client, &resource), Scope::cluster()),
         };
         // The chart's `extraObjects` may leave their namespace to Helm.
         if object.labels().get(APP_NAME.0).map(String::as_str) == Some(APP_NAME.1) {
@@ -231,13 +210,8 @@ pub(super) async fn set_pod_security(
     }
     let namespaces = Api::<Namespace>::all(system.client.clone());
     // Without `force`, another level that an administrator has set is a conflict.
-    let applied = namespaces
-        .patch(
-            &system.namespace,
-            &system.apply_params(),
-            &Patch::Apply(namespace),
-        )
-        .await;
+    let applied =
+        namespaces.patch(&system.namespace, &system.apply_params(), &Patch::Apply(namespace)).await;
     applied
         .map(drop)
         .map_err(ClusterError::wrap_api_error(format!(
@@ -247,9 +221,7 @@ pub(super) async fn set_pod_security(
 }
 
 async fn describe_unready_pods(system: &Connection) -> Result<(), ClusterError> {
-    let pods: Vec<Pod> = system
-        .list(Some("app.kubernetes.io/name=getvpn"), "list pods")
-        .await?;
+    let pods: Vec<Pod> = system.list(Some("app.kubernetes.io/name=getvpn"), "list pods").await?;
     let unready = Vec::from_iter(pods.iter().filter(|pod| !is_ready(pod)));
     for pod in unready.iter().take(5) {
         let name = pod.name_any();
@@ -257,11 +229,7 @@ async fn describe_unready_pods(system: &Connection) -> Result<(), ClusterError> 
             fetch_latest_event_message(system, &format!("involvedObject.name={name}")).await;
         runtime::print_error!("pod {name} is not ready: {}", event.unwrap_or_default());
     }
-    if unready.iter().any(|pod| {
-        pod.labels()
-            .get(ROLE_LABEL)
-            .is_some_and(|role| role == ROLE)
-    }) {
+    if unready.iter().any(|pod| pod.labels().get(ROLE_LABEL).is_some_and(|role| role == ROLE)) {
         runtime::print_error!(
             "If node agents cannot run on these nodes, add `--placement sidecar`."
         );
@@ -313,9 +281,6 @@ mod tests {
         assert_eq!(choose(false, Some(Value::Null), None), Some(json!({})));
         let mut with_agents = own.clone();
         with_agents["nodeAgent"]["enabled"] = json!(true);
-        assert_eq!(
-            choose(false, Some(own), Some(Placement::Node)),
-            Some(with_agents)
-        );
+        assert_eq!(choose(false, Some(own), Some(Placement::Node)), Some(with_agents));
     }
 }

@@ -21,11 +21,8 @@ use crate::cluster::resources;
 use crate::cluster::table::{Column, render};
 use crate::command::{CommandError, exit_code_for_checks};
 
-const ANNOTATIONS: [&str; 3] = [
-    link::ABANDON_ANNOTATION,
-    link::ABANDON_GENERATION_ANNOTATION,
-    link::CUT_FLOWS_ANNOTATION,
-];
+const ANNOTATIONS: [&str; 3] =
+    [link::ABANDON_ANNOTATION, link::ABANDON_GENERATION_ANNOTATION, link::CUT_FLOWS_ANNOTATION];
 
 pub(super) const COLUMNS: &[Column] = &[
     Column::new("SITE", "/site"),
@@ -92,9 +89,7 @@ async fn show_status(
     }
     links.iter().for_each(print_warnings);
     let is_established = links.iter().all(|link| link.reason == REASON_ESTABLISHED);
-    Ok(exit_code_for_checks(
-        is_complete && is_established && !links.is_empty(),
-    ))
+    Ok(exit_code_for_checks(is_complete && is_established && !links.is_empty()))
 }
 
 fn print_warnings(link: &LinkStatus) {
@@ -109,11 +104,7 @@ async fn connect_to_operator(
     arguments: &ClusterArguments,
     context: Option<String>,
 ) -> Result<Connection, ClusterError> {
-    let arguments = ClusterArguments {
-        context,
-        all_namespaces: false,
-        ..arguments.clone()
-    };
+    let arguments = ClusterArguments { context, all_namespaces: false, ..arguments.clone() };
     let connection = Connection::open(&arguments).await?;
     let found = Installation::find(&connection).await;
     let installation = found.map_err(|error| error.with_server_url(&connection.server))?;
@@ -144,18 +135,11 @@ impl End {
                 connection.namespace
             ))
         })?;
-        Ok(Self {
-            context: context.to_owned(),
-            connection,
-            group,
-        })
+        Ok(Self { context: context.to_owned(), connection, group })
     }
 
     fn refuse(&self, problem: impl std::fmt::Display) -> CommandError {
-        CommandError::usage_error(format!(
-            "{}: {problem}.\nNothing was changed.",
-            self.context
-        ))
+        CommandError::usage_error(format!("{}: {problem}.\nNothing was changed.", self.context))
     }
 
     async fn read_group(&self) -> Result<GetVpnGroup, ClusterError> {

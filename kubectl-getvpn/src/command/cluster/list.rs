@@ -74,10 +74,8 @@ impl ClusterSession {
         list: ListKind,
         mut args: ListArgs,
     ) -> Result<ExitCode, CommandError> {
-        let mut connection = Connection {
-            group_selector: args.selector.clone(),
-            ..self.connection.clone()
-        };
+        let mut connection =
+            Connection { group_selector: args.selector.clone(), ..self.connection.clone() };
         // A protected namespace has members, but its group is elsewhere.
         if args.group.is_none()
             && args.selector.is_none()
@@ -106,10 +104,7 @@ impl ClusterSession {
             } else {
                 self.render_rows(list, &rows)
             };
-        try_print!(
-            "{}",
-            String::from_iter(text.split_inclusive('\n').skip(skipped_lines))
-        );
+        try_print!("{}", String::from_iter(text.split_inclusive('\n').skip(skipped_lines)));
         if rows.is_empty() && self.output.is_table() {
             let noun = list.plural_name();
             match (group, self.connection.all_namespaces) {
@@ -175,10 +170,7 @@ impl ClusterSession {
             }
             shown = lines;
             let version = version.unwrap_or_default();
-            let events = groups
-                .watch(&watch_params, &version)
-                .await
-                .map_err(failed())?;
+            let events = groups.watch(&watch_params, &version).await.map_err(failed())?;
             // Wait for a change, then refresh the table. Also refresh when the API server closes
             // the watch, which happens every few minutes.
             std::pin::pin!(events).try_next().await.map_err(failed())?;

@@ -52,17 +52,9 @@ async fn stream_log(
     filter: &str,
 ) -> Result<(), CommandError> {
     let failed = || ClusterError::wrap_api_error(format!("read the log of {pod}"));
-    let mut lines = std::pin::pin!(
-        pods.log_stream(pod, params)
-            .await
-            .map_err(failed())?
-            .lines()
-    );
-    while let Some(line) = lines
-        .try_next()
-        .await
-        .map_err(kube::Error::ReadEvents)
-        .map_err(failed())?
+    let mut lines = std::pin::pin!(pods.log_stream(pod, params).await.map_err(failed())?.lines());
+    while let Some(line) =
+        lines.try_next().await.map_err(kube::Error::ReadEvents).map_err(failed())?
     {
         if line.contains(filter) {
             try_println!("[{label}] {line}");
@@ -152,9 +144,7 @@ impl ClusterSession {
         let find_agent = async || {
             let (namespace, agent) = member::find_node_agent(&self.connection, pod).await?;
             Ok::<_, ClusterError>((
-                self.connection
-                    .with_namespace(&namespace)
-                    .namespaced_api::<Pod>(),
+                self.connection.with_namespace(&namespace).namespaced_api::<Pod>(),
                 agent,
             ))
         };
@@ -168,13 +158,8 @@ impl ClusterSession {
             let text = pods
                 .logs(&agent, &params)
                 .await
-                .map_err(ClusterError::wrap_api_error(format!(
-                    "read the log of {agent}"
-                )))?;
-            Ok(text
-                .split_inclusive('\n')
-                .filter(|line| line.contains(&uid))
-                .collect())
+                .map_err(ClusterError::wrap_api_error(format!("read the log of {agent}")))?;
+            Ok(text.split_inclusive('\n').filter(|line| line.contains(&uid)).collect())
         };
         // Users who cannot read the node agent's log can fetch recent lines through a port forward
         // to the pod. That fallback does not support `--follow`, `--previous` or `--since`.
@@ -184,26 +169,15 @@ impl ClusterSession {
             member::retry_by_port_forward(recent.await, &self.connection, &name, LOG_PATH, None)
                 .await?
         };
-        let tail = params
-            .tail_lines
-            .and_then(|lines| usize::try_from(lines).ok())
-            .unwrap_or(usize::MAX);
+        let tail =
+            params.tail_lines.and_then(|lines| usize::try_from(lines).ok()).unwrap_or(usize::MAX);
         for line in log.lines().skip(log.lines().count().saturating_sub(tail)) {
             try_println!("[{name}] {line}");
         }
         if args.follow {
             let (pods, agent) = find_agent().await?;
-            stream_log(
-                &pods,
-                &agent,
-                &LogParams {
-                    tail_lines: Some(0),
-                    ..params
-                },
-                &name,
-                &uid,
-            )
-            .await?;
+            stream_log(&pods, &agent, &LogParams { tail_lines: Some(0), ..params }, &name, &uid)
+                .await?;
         }
         Ok(ExitCode::SUCCESS)
     }

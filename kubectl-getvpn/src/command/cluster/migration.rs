@@ -82,9 +82,9 @@ impl ClusterSession {
         }
         rows.sort_by_key(|it| it["wave"].as_u64());
         try_print!("{}", render(self.output, &rows, MIGRATION_COLUMNS));
-        Ok(exit_code_for_checks(rows.iter().all(|it| {
-            it["state"] != "RolledBack" && it["state"] != "Holding"
-        })))
+        Ok(exit_code_for_checks(
+            rows.iter().all(|it| it["state"] != "RolledBack" && it["state"] != "Holding"),
+        ))
     }
 
     /// Builds the table row that shows the progress of a group's or GroupMember's migration to
@@ -129,8 +129,6 @@ async fn request_retry<K: NamespacedResource>(
     let patch = json!({ "metadata": { "annotations": annotations } });
     let namespaced = connection.with_namespace(&object.namespace().unwrap_or_default());
     let api = namespaced.namespaced_api::<K>();
-    connection
-        .merge_patch(&api, &object.name_any(), patch, "request a retry")
-        .await?;
+    connection.merge_patch(&api, &object.name_any(), patch, "request a retry").await?;
     Ok(())
 }

@@ -33,9 +33,7 @@ impl ClusterSession {
         for namespace in sorted_unique(members.iter().map(|it| GroupKey::from_member(it).namespace))
         {
             let namespaced = connection.with_namespace(namespace);
-            groups.extend(unless_forbidden(
-                namespaced.list(None, "list groups").await,
-            )?);
+            groups.extend(unless_forbidden(namespaced.list(None, "list groups").await)?);
             associations.extend(unless_forbidden(
                 namespaced.list(None, "list SecurityAssociations").await,
             )?);
@@ -67,9 +65,7 @@ impl ClusterSession {
             let note = exclude_members_that_do_not_enforce(&members, &groups, &mut options);
             let before = companions.len();
             companions.extend(
-                policies
-                    .iter()
-                    .filter_map(|policy| build_vpn_traffic_policy(policy, &options)),
+                policies.iter().filter_map(|policy| build_vpn_traffic_policy(policy, &options)),
             );
             if let Some(note) = note.filter(|_| companions.len() > before) {
                 runtime::print_error!(
@@ -105,10 +101,7 @@ fn exclude_members_that_do_not_enforce(
     let ignoring = members.iter().filter(|member| {
         let mut groups = groups.iter().copied();
         let key = GroupKey::from_member(member);
-        !filters_encrypted_flows(
-            member,
-            groups.find(|group| GroupKey::from_group(group) == key),
-        )
+        !filters_encrypted_flows(member, groups.find(|group| GroupKey::from_group(group) == key))
     });
     options.excluded_members = ignoring.map(|member| member.name_any()).collect();
     match options.excluded_members.len() {

@@ -23,10 +23,7 @@ impl ClusterSession {
     pub(super) async fn preflight(&self, namespaces: &[String]) -> Result<ExitCode, CommandError> {
         let report = preflight::check(&self.read_cluster_state(namespaces).await?);
         if self.output.is_structured() {
-            try_print!(
-                "{}",
-                render_structured(self.output, &serde_json::json!(report))
-            );
+            try_print!("{}", render_structured(self.output, &serde_json::json!(report)));
         } else {
             try_print!("{report}");
         }
@@ -109,10 +106,9 @@ impl ClusterSession {
                 forbidden.push(K::plural(&()).into_owned());
                 Ok(Vec::new())
             }
-            Err(error) => Err(ClusterError::wrap_api_error(format!(
-                "list {}",
-                K::plural(&())
-            ))(error)),
+            Err(error) => {
+                Err(ClusterError::wrap_api_error(format!("list {}", K::plural(&())))(error))
+            }
         }
     }
 
@@ -121,9 +117,8 @@ impl ClusterSession {
     /// No API exposes this setting. To detect it, this function creates a `hostNetwork` pod in an
     /// unlabelled namespace as a dry run. Only the `privileged` level admits such a pod.
     async fn detect_default_pod_security(&self, namespaces: &[Namespace]) -> Option<&'static str> {
-        let namespace = namespaces
-            .iter()
-            .find(|it| !it.labels().contains_key(POD_SECURITY_ENFORCE_LABEL))?;
+        let namespace =
+            namespaces.iter().find(|it| !it.labels().contains_key(POD_SECURITY_ENFORCE_LABEL))?;
         let container = Container {
             name: "main".to_owned(),
             image: Some("none".to_owned()),
@@ -138,14 +133,8 @@ impl ClusterSession {
             ..Pod::default()
         };
         pod.metadata.generate_name = Some("getvpn-preflight-".to_owned());
-        let pods = self
-            .connection
-            .with_namespace(&namespace.name_any())
-            .namespaced_api();
-        let dry_run = PostParams {
-            dry_run: true,
-            ..PostParams::default()
-        };
+        let pods = self.connection.with_namespace(&namespace.name_any()).namespaced_api();
+        let dry_run = PostParams { dry_run: true, ..PostParams::default() };
         let error = pods.create(&dry_run, &pod).await.err()?.to_string();
         ["baseline", "restricted"]
             .into_iter()

@@ -59,9 +59,7 @@ impl ClusterSession {
         let checked = changes.check(connection).await;
         checked.map_err(CommandError::into_refusal)?;
 
-        let Changes {
-            plan, namespaces, ..
-        } = &changes;
+        let Changes { plan, namespaces, .. } = &changes;
         let deadline = clock::now() + arguments.targets.timeout;
         let group_connection = connection.with_namespace(&plan.group.namespace);
         let name = &plan.group.name;
@@ -78,10 +76,7 @@ impl ClusterSession {
             let status = fetch_current_status::<GetVpnGroup>(&group_connection, name).await?;
             if arguments.keying.is_some() && progress::check_group_serves(&status).is_ok() {
                 let associations = keying::list_changeable(&group_connection, name).await?;
-                if !associations
-                    .iter()
-                    .all(|it| keying::is_in_policy(it, &status))
-                {
+                if !associations.iter().all(|it| keying::is_in_policy(it, &status)) {
                     return Ok(Err("the policy does not have the new keying yet".to_owned()));
                 }
             }
@@ -128,10 +123,7 @@ impl ClusterSession {
         if done
             && let Ok(associations) = multicast::list_associations(connection, &plan.group).await
         {
-            try_println!(
-                "{}",
-                multicast::describe(&associations, &arguments.multicast)
-            );
+            try_println!("{}", multicast::describe(&associations, &arguments.multicast));
         }
         done = done && summary::print_summary(connection, &plan.group, namespaces).await?;
         Ok(exit_code_for_checks(done))

@@ -106,11 +106,7 @@ fn render_table(columns: &[&str], rows: impl Iterator<Item = Vec<String>>) -> St
 
 fn render_verdict(traffic: &Traffic) -> String {
     let mut lines = vec![traffic.judgement.headline().to_owned()];
-    lines.extend(
-        traffic
-            .describe_reasons()
-            .map(|reason| format!("  {reason}")),
-    );
+    lines.extend(traffic.describe_reasons().map(|reason| format!("  {reason}")));
     lines.push(traffic.describe_period());
     lines.extend(traffic.describe_exclusions());
     // These fail `--check`. The verdict waits for a member that has just started.
@@ -128,11 +124,7 @@ fn render_summary(traffic: &Traffic, history: Option<&History>) -> String {
         edge.relation == Some(Relation::InScope)
             || (edge.treatment.is_unexplained() && !edge.crosses_border())
     };
-    let plaintext = traffic
-        .edges
-        .iter()
-        .filter(is_listed)
-        .map(Conversation::cells);
+    let plaintext = traffic.edges.iter().filter(is_listed).map(Conversation::cells);
     let mut text = render_table(&Conversation::COLUMNS, plaintext) + &render_verdict(traffic);
     let border = render_table(&Traffic::BORDER_COLUMNS, traffic.border_rows());
     if !border.is_empty() {

@@ -54,10 +54,7 @@ impl ClusterSession {
         let object = resources::get_group(connection, group).await?;
         let group_id = object.spec.group_id;
         let pods = resources::list_member_pods(connection, &object).await?;
-        let members = connection
-            .with_current_namespace()
-            .list(None, "list GroupMembers")
-            .await?;
+        let members = connection.with_current_namespace().list(None, "list GroupMembers").await?;
         let gateways = gateway_names(&members, &pods, group);
         if !gateways.is_empty() {
             runtime::print_error!(
@@ -100,10 +97,7 @@ impl ClusterSession {
         if failed == 0 {
             return Ok(ExitCode::SUCCESS);
         }
-        runtime::print_error!(
-            "error: {failed} of {} pods did not register again",
-            names.len()
-        );
+        runtime::print_error!("error: {failed} of {} pods did not register again", names.len());
         Ok(ExitCode::FAILURE)
     }
 }
@@ -179,9 +173,7 @@ fn registration_count(state: &Value, group: i32) -> Option<u64> {
 fn gateway_names(members: &[GroupMember], pods: &[(Pod, GroupMember)], group: &str) -> Vec<String> {
     let without_pods = |name: &String| {
         let label = labels::membership_label_key(name);
-        !pods
-            .iter()
-            .any(|(pod, _)| pod.labels().contains_key(&label))
+        !pods.iter().any(|(pod, _)| pod.labels().contains_key(&label))
     };
     members
         .iter()
@@ -208,12 +200,7 @@ mod tests {
             let words = format!("getvpn reregister {line}");
             Arguments::try_parse_from(words.split_whitespace()).is_ok()
         };
-        for line in [
-            "web-0 --fresh",
-            "web-0 --dry-run",
-            "--group wan",
-            "--group wan --dry-run",
-        ] {
+        for line in ["web-0 --fresh", "web-0 --dry-run", "--group wan", "--group wan --dry-run"] {
             assert!(accepted(line), "{line}");
         }
         for line in ["", "--dry-run", "web-0 --group wan", "--group wan --fresh"] {
@@ -223,9 +210,8 @@ mod tests {
 
     #[tokio::test]
     async fn limits_concurrency_and_continues_after_failure() {
-        let pods: Vec<String> = (0..3 * MAX_CONCURRENT_REGISTRATIONS)
-            .map(|number| number.to_string())
-            .collect();
+        let pods: Vec<String> =
+            (0..3 * MAX_CONCURRENT_REGISTRATIONS).map(|number| number.to_string()).collect();
         let (in_flight, max_in_flight) = (&Cell::new(0_usize), &Cell::new(0_usize));
         let mut reported: Vec<String> = Vec::new();
         let failed = reregister_pods_concurrently(

@@ -18,10 +18,7 @@ impl ClusterSession {
             return Ok(());
         }
         let name = &self.connection.namespace;
-        match Api::<Namespace>::all(self.connection.client.clone())
-            .get(name)
-            .await
-        {
+        match Api::<Namespace>::all(self.connection.client.clone()).get(name).await {
             Err(kube::Error::Api(status))
                 if status.code == 404
                     && status.details.as_ref().is_some_and(|it| it.name == *name) =>
@@ -39,29 +36,19 @@ impl ClusterSession {
     }
 
     pub(super) fn in_namespace(&self, namespace: &str) -> Self {
-        Self {
-            connection: self.connection.with_namespace(namespace),
-            output: self.output,
-        }
+        Self { connection: self.connection.with_namespace(namespace), output: self.output }
     }
 
     /// Returns a session for the namespace of the group `name`, if this namespace has no such group
     /// but members of one.
     pub(super) async fn follow_group_ref(&self, name: &str) -> Option<Self> {
-        let local = self
-            .connection
-            .namespaced_api::<GetVpnGroup>()
-            .get_opt(name)
-            .await;
+        let local = self.connection.namespaced_api::<GetVpnGroup>().get_opt(name).await;
         if !matches!(local, Ok(None)) {
             return None;
         }
         let members: Vec<GroupMember> =
             self.connection.list(None, "list GroupMembers").await.ok()?;
-        let groups = members
-            .iter()
-            .map(GroupKey::from_member)
-            .filter(|it| it.name == name);
+        let groups = members.iter().map(GroupKey::from_member).filter(|it| it.name == name);
         match sorted_unique(groups).as_slice() {
             [group] if group.namespace != self.connection.namespace => {
                 runtime::print_error!("note: using group {}/{name}", group.namespace);
@@ -97,10 +84,8 @@ impl ClusterSession {
         if groups.is_empty() {
             members = connection.list(None, "list GroupMembers").await?;
         }
-        let referenced = members
-            .iter()
-            .filter(|it| is_cross_namespace(it))
-            .map(GroupKey::from_member);
+        let referenced =
+            members.iter().filter(|it| is_cross_namespace(it)).map(GroupKey::from_member);
         let groups = sorted_unique(groups.iter().map(GroupKey::from_group).chain(referenced));
         let scope = if connection.all_namespaces {
             "any namespace".to_owned()

@@ -35,9 +35,7 @@ impl ClusterSession {
         match command {
             RsaCommand::Show { .. } => {
                 let servers = self.connect_to_key_servers(&group).await?;
-                let status = servers
-                    .request(async |client| client.group(&group).await)
-                    .await?;
+                let status = servers.request(async |client| client.group(&group).await).await?;
                 if self.output.is_structured() {
                     let keys = json!({
                         "signingKey": status.signing_key,
@@ -62,16 +60,12 @@ impl ClusterSession {
                     );
                     lines.push(("Next", description));
                 }
-                try_print!(
-                    "{}",
-                    render_section(&format!("Signing key of {group}"), &lines)
-                );
+                try_print!("{}", render_section(&format!("Signing key of {group}"), &lines));
             }
             RsaCommand::Export { .. } => {
                 let servers = self.connect_to_key_servers(&group).await?;
-                let mut request = SigningKeyExportRequest {
-                    passphrase: read_passphrase(true)?.to_string(),
-                };
+                let mut request =
+                    SigningKeyExportRequest { passphrase: read_passphrase(true)?.to_string() };
                 let response = servers
                     .request(async |client| client.export_signing_key(&group, &request).await)
                     .await;
@@ -86,15 +80,9 @@ impl ClusterSession {
                 let status = servers
                     .request(async |client| client.rotate_signing_key(&group, &request).await)
                     .await?;
-                self.report_key_replication(&servers, &group, &status)
-                    .await?;
+                self.report_key_replication(&servers, &group, &status).await?;
             }
-            RsaCommand::Import {
-                file,
-                label,
-                overwrite,
-                ..
-            } => {
+            RsaCommand::Import { file, label, overwrite, .. } => {
                 let encrypted_pem = runtime::text::read(&file)
                     .map_err(ClusterError::wrap_io_error("read", &file))?;
                 let servers = self.connect_to_key_servers(&group).await?;
@@ -109,8 +97,7 @@ impl ClusterSession {
                     .await;
                 request.passphrase.zeroize();
                 let status = response?;
-                self.report_key_replication(&servers, &group, &status)
-                    .await?;
+                self.report_key_replication(&servers, &group, &status).await?;
             }
         }
         Ok(ExitCode::SUCCESS)
@@ -134,18 +121,14 @@ impl ClusterSession {
         let results = loop {
             let results =
                 key_states_by_server(group, &key.fingerprint, &servers.fetch_statuses().await);
-            let settled = results
-                .values()
-                .all(|state| *state != SigningKeyState::Missing);
+            let settled = results.values().all(|state| *state != SigningKeyState::Missing);
             if settled || runtime::clock::now() >= deadline {
                 break results;
             }
             tokio::time::sleep(POLL_INTERVAL).await;
         };
-        let lines: Vec<(&str, String)> = results
-            .iter()
-            .map(|(name, state)| (name.as_str(), state.to_string()))
-            .collect();
+        let lines: Vec<(&str, String)> =
+            results.iter().map(|(name, state)| (name.as_str(), state.to_string())).collect();
         try_print!("{}", render_section("Key servers", &lines));
         Ok(())
     }

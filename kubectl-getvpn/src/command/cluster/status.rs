@@ -87,45 +87,34 @@ impl ClusterSession {
     ) -> Result<(Value, Traffic), ClusterError> {
         let (connection, namespaces) = (&self.connection, &object["status"]["namespaces"]);
         let is_shared = array_items(namespaces).any(|it| *it != connection.namespace);
-        let scope = if is_shared {
-            connection.with_all_namespaces()
-        } else {
-            connection.clone()
-        };
+        let scope = if is_shared { connection.with_all_namespaces() } else { connection.clone() };
         let mut members: Vec<GroupMember> = scope.list(None, "list GroupMembers").await?;
         members.retain(|it| {
-            GroupKey::from_member(it)
-                == GroupKey {
-                    namespace: &connection.namespace,
-                    name: group,
-                }
+            GroupKey::from_member(it) == GroupKey { namespace: &connection.namespace, name: group }
         });
         let associations = list_associations(connection, group).await?;
         let traffic = Traffic::new(&members);
         let mut summary = traffic.summary();
-        summary["ciphers"] =
-            json!(sorted_unique(associations.iter().map(|it| {
-                table::format_json_value(&json!(it.spec.transform.encryption))
-            })));
+        summary["ciphers"] = json!(sorted_unique(
+            associations
+                .iter()
+                .map(|it| { table::format_json_value(&json!(it.spec.transform.encryption)) })
+        ));
         let status = &object["status"];
         summary["keying"] =
-            json!(sorted_unique(associations.iter().map(
-                |it| match it.spec.transform.keying {
-                    Keying::Group => "Group",
-                    Keying::Pairs if keying::is_in_policy(it, status) => "Pairs",
-                    Keying::Pairs => "Pairs (not in effect yet)",
-                }
-            )));
+            json!(sorted_unique(associations.iter().map(|it| match it.spec.transform.keying {
+                Keying::Group => "Group",
+                Keying::Pairs if keying::is_in_policy(it, status) => "Pairs",
+                Keying::Pairs => "Pairs (not in effect yet)",
+            })));
         Ok((summary, traffic))
     }
 
     /// Prints the status, or returns it if the output format is structured.
     async fn show_status(&self, group: &str) -> Result<Option<Value>, CommandError> {
         let connection = &self.connection;
-        let object = &resources::fetch_group_rows(connection, Some(group))
-            .await?
-            .pop()
-            .unwrap_or_default();
+        let object =
+            &resources::fetch_group_rows(connection, Some(group)).await?.pop().unwrap_or_default();
         let (encryption, traffic) = match self.fetch_encryption(group, object).await {
             Ok((encryption, traffic)) => (encryption, Some(traffic)),
             Err(error) => (json!({ "verdict": format!("unknown: {error}") }), None),
@@ -151,11 +140,7 @@ impl ClusterSession {
         let text = |pointer: &str| {
             table::format_json_value(object.pointer(pointer).unwrap_or(&Value::Null))
         };
-        let name = format!(
-            "{}/{group} (id {})",
-            connection.namespace,
-            text("/spec/groupID")
-        );
+        let name = format!("{}/{group} (id {})", connection.namespace, text("/spec/groupID"));
         let policy = format!(
             "revision {}, {} permit rules, {} security associations",
             text("/status/policy/revision"),
@@ -227,28 +212,14 @@ impl ClusterSession {
             ("Ready", format_readiness(&state)),
             (
                 "Firewall rules",
-                if firewall["installed"] == true {
-                    "installed"
-                } else {
-                    "missing"
-                }
-                .to_owned(),
+                if firewall["installed"] == true { "installed" } else { "missing" }.to_owned(),
             ),
             ("Encrypted packets", packets["sent"].to_string()),
             ("Decrypted packets", packets["received"].to_string()),
             ("Drops", format_counters(&state["drops"])),
-            (
-                "Unencrypted packets dropped",
-                format_counters(&firewall["drops"]),
-            ),
-            (
-                "Unencrypted by exception",
-                format_counters(&firewall["bypassed"]),
-            ),
-            (
-                "Source in no permit rule",
-                format_counters(&firewall["unmatched"]),
-            ),
+            ("Unencrypted packets dropped", format_counters(&firewall["drops"])),
+            ("Unencrypted by exception", format_counters(&firewall["bypassed"])),
+            ("Source in no permit rule", format_counters(&firewall["unmatched"])),
         ];
         let heading = format!("Member {}/{pod}", self.connection.namespace);
         try_println!("{}", render_section(&heading, &lines));
@@ -306,11 +277,7 @@ fn format_counters(value: &Value) -> String {
         .filter(|(_, count)| count.as_u64() != Some(0))
         .map(|(name, count)| format!("{name} {count}"))
         .collect();
-    if all.is_empty() {
-        "none".to_owned()
-    } else {
-        all.join(", ")
-    }
+    if all.is_empty() { "none".to_owned() } else { all.join(", ") }
 }
 
 #[cfg(test)]
@@ -323,10 +290,7 @@ mod tests {
         let state = json!({"ready": false, "notReady": "group 7: no keys\ngroup 8: no keys"});
         let expected = "false: group 7: no keys; group 8: no keys";
         assert_eq!(format_readiness(&state), expected);
-        assert_eq!(
-            format_readiness(&json!({"ready": true, "notReady": null})),
-            "true"
-        );
+        assert_eq!(format_readiness(&json!({"ready": true, "notReady": null})), "true");
     }
 
     #[test]
@@ -340,11 +304,8 @@ mod tests {
             recent_drop_sources(&group).expect("two offenders"),
             DROP_SOURCE_COLUMNS,
         );
-        let rows: Vec<Vec<&str>> = table
-            .lines()
-            .skip(1)
-            .map(|row| row.split_whitespace().collect())
-            .collect();
+        let rows: Vec<Vec<&str>> =
+            table.lines().skip(1).map(|row| row.split_whitespace().collect()).collect();
         let expected = [
             ["10.1.0.3", "12", "too_old", "4", "30", "web"],
             ["10.1.0.9", "-", "clear", "1", "2", "-"],

@@ -108,12 +108,7 @@ impl Uninstall {
                 problems.join("\n  ")
             )));
         }
-        let mut uninstall = Self {
-            found,
-            unprotect: None,
-            releases,
-            deletes_keys,
-        };
+        let mut uninstall = Self { found, unprotect: None, releases, deletes_keys };
         uninstall.check_permissions().await?;
         if uninstall.found.has_operator {
             // No namespace stays behind, so none can drop the plaintext of the others for long.
@@ -155,10 +150,7 @@ impl Uninstall {
         }
         add_restart_permissions(
             &mut permissions,
-            found
-                .member_pods
-                .iter()
-                .filter(|pod| runs_sidecar_member(pod)),
+            found.member_pods.iter().filter(|pod| runs_sidecar_member(pod)),
         );
         if !found.marked_nodes.is_empty() {
             permissions.add::<Node>(&["patch"], &Scope::cluster());
@@ -183,49 +175,26 @@ impl Uninstall {
         };
         if !found.has_operator {
             let namespaces = found.member_pods.iter().filter_map(ResourceExt::namespace);
-            add(
-                "restart the workloads that have sidecars in",
-                sorted_unique(namespaces),
-            );
+            add("restart the workloads that have sidecars in", sorted_unique(namespaces));
         } else {
             let action = "turn encryption off, and restart the workloads that have sidecars, in";
             add(action, Vec::from_iter(found.list_protected_namespaces()));
         }
-        add(
-            "delete",
-            found.resources.iter().map(Object::to_string).collect(),
-        );
+        add("delete", found.resources.iter().map(Object::to_string).collect());
         add(
             "uninstall the Helm release",
             self.releases.iter().map(|(name, _)| name.clone()).collect(),
         );
-        add(
-            "delete getvpn's",
-            inventory::count_by_kind(found.parts.iter().chain(&found.crds)),
-        );
-        add(
-            "remove getvpn's labels from namespace",
-            found.labelled_namespaces.clone(),
-        );
-        add(
-            "remove getvpn's labels from pods in",
-            found.namespaces_with_opt_outs.clone(),
-        );
-        add(
-            "remove getvpn's label from node",
-            found.marked_nodes.clone(),
-        );
-        add(
-            "delete the group keys in",
-            self.list_deleted_keys().map(Object::to_string).collect(),
-        );
+        add("delete getvpn's", inventory::count_by_kind(found.parts.iter().chain(&found.crds)));
+        add("remove getvpn's labels from namespace", found.labelled_namespaces.clone());
+        add("remove getvpn's labels from pods in", found.namespaces_with_opt_outs.clone());
+        add("remove getvpn's label from node", found.marked_nodes.clone());
+        add("delete the group keys in", self.list_deleted_keys().map(Object::to_string).collect());
         let home = &self.system().namespace;
         if self.deletes_namespace() {
             steps.push(format!("delete namespace {home}"));
         } else if found.admits_agents {
-            steps.push(format!(
-                "stop admitting privileged pods to namespace {home}"
-            ));
+            steps.push(format!("stop admitting privileged pods to namespace {home}"));
         }
         steps
     }
@@ -235,12 +204,7 @@ impl Uninstall {
         if let Some(keys) = join_truncated(kept.map(Object::to_string)) {
             try_println!("The group keys stay, unless you add --delete-keys: {keys}");
         }
-        if self
-            .found
-            .groups
-            .iter()
-            .any(|group| group.spec.flow_announcements.is_some())
-        {
+        if self.found.groups.iter().any(|group| group.spec.flow_announcements.is_some()) {
             try_println!(
                 "The policies from `kubectl getvpn opening` stay; delete them afterwards."
             );
@@ -351,9 +315,7 @@ impl Uninstall {
             "metadata": { "labels": { NODE_LABEL: null }, "annotations": { NEEDED_ANNOTATION: null } },
         });
         for name in inventory::list_marked_nodes(system).await? {
-            system
-                .merge_patch(&nodes, &name, patch.clone(), "remove the node's label")
-                .await?;
+            system.merge_patch(&nodes, &name, patch.clone(), "remove the node's label").await?;
         }
         Ok(())
     }
@@ -380,9 +342,8 @@ fn describe_waiting(objects: &[Object]) -> Result<(), String> {
     match objects {
         [] => Ok(()),
         [_] | [_, _] => Err(format!("waiting for {}", join(objects, ", "))),
-        [first, rest @ ..] => Err(format!(
-            "waiting for {first} and {}",
-            counted(rest.len(), "other", "others")
-        )),
+        [first, rest @ ..] => {
+            Err(format!("waiting for {first} and {}", counted(rest.len(), "other", "others")))
+        }
     }
 }

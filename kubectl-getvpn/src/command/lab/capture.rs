@@ -35,11 +35,7 @@ impl PcapngRecorder {
         let out = File::create(path).map_err(LabError::wrap_file_error("create", path))?;
         let file = PcapngWriter::new(BufWriter::new(out), &names)
             .map_err(LabError::wrap_file_error("write", path))?;
-        Ok(Self {
-            file,
-            interface_ids,
-            path: path.to_owned(),
-        })
+        Ok(Self { file, interface_ids, path: path.to_owned() })
     }
 
     fn write_frame(&mut self, frame: &Frame<'_>) -> Result<(), LabError> {
@@ -60,9 +56,7 @@ pub(super) fn capture_packets(
     (duration, count): (Duration, u64),
     output: OutputFormat,
 ) -> Result<ExitCode, LabError> {
-    let recording = write
-        .map(|path| PcapngRecorder::new(lab, path))
-        .transpose()?;
+    let recording = write.map(|path| PcapngRecorder::new(lab, path)).transpose()?;
     let (done_tx, done_rx) = mpsc::channel();
     let state = (TrafficAuditor::new(lab, &[]), recording);
     let mut seen = 0;
@@ -78,9 +72,7 @@ pub(super) fn capture_packets(
             }
             seen += 1;
             audit.inspect_frame(frame.bytes);
-            recording
-                .as_mut()
-                .map_or(Ok(()), |recording| recording.write_frame(frame))
+            recording.as_mut().map_or(Ok(()), |recording| recording.write_frame(frame))
         },
     )?;
     runtime::print_error!("capturing for {} s", duration.as_secs());
@@ -89,10 +81,7 @@ pub(super) fn capture_packets(
     let _ = done_rx.recv_timeout(duration);
     let ((audit, recording), dropped) = live.finish()?;
     if let Some(recording) = recording {
-        recording
-            .file
-            .finish()
-            .map_err(LabError::wrap_file_error("write", &recording.path))?;
+        recording.file.finish().map_err(LabError::wrap_file_error("write", &recording.path))?;
     }
     let report = audit.build_report(dropped);
     if output.is_structured() {

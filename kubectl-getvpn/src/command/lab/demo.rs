@@ -31,9 +31,7 @@ pub(super) fn run(files: Vec<PathBuf>) -> Result<ExitCode, LabError> {
     preflight::become_root()?;
     install_signal_handlers()?;
     let passed = run_steps(files).map_err(|error| {
-        error
-            .downcast()
-            .unwrap_or_else(|error| LabError::Demo(format!("{error:#}")))
+        error.downcast().unwrap_or_else(|error| LabError::Demo(format!("{error:#}")))
     })?;
     if !passed {
         runtime::print_error!(
@@ -62,9 +60,7 @@ fn run_steps(files: Vec<PathBuf>) -> Result<bool> {
     let mut rig = Rig::up_with_progress(files, "demo", None, &mut progress)?;
     fail_if_interrupted()?;
     let members = rig.members();
-    let [first, second, ..] = members.as_slice() else {
-        bail!("the demo needs two members")
-    };
+    let [first, second, ..] = members.as_slice() else { bail!("the demo needs two members") };
     let (first, second) = (first.name.clone(), second.name.clone());
     let watch = rig.start_audit()?;
 
@@ -96,8 +92,7 @@ fn run_steps(files: Vec<PathBuf>) -> Result<bool> {
         Rig::wait_for("another primary", STEP_TIMEOUT, || rig.primary().map(Some))?;
     let takeover = killed.elapsed();
     fail_if_interrupted()?;
-    rig.rekey_and_wait(&RekeyRequest::default())
-        .context("the new primary failed to rekey")?;
+    rig.rekey_and_wait(&RekeyRequest::default()).context("the new primary failed to rekey")?;
     fail_if_interrupted()?;
     rig.heal(&primary)?;
     let loss = traffic.stop()?;
@@ -109,17 +104,10 @@ fn run_steps(files: Vec<PathBuf>) -> Result<bool> {
 
     let reregistrations = rig.registrations()? - registrations;
     let audit = watch.finish()?;
-    try_println!(
-        "\n{:<22}{:>10}{:>8}{:>14}  note",
-        "step",
-        "sent",
-        "lost",
-        "longest gap"
-    );
-    for (step, report, note) in [
-        ("rekey under traffic", rekeys, rekeyed),
-        ("loss of the primary", loss, taken_over),
-    ] {
+    try_println!("\n{:<22}{:>10}{:>8}{:>14}  note", "step", "sent", "lost", "longest gap");
+    for (step, report, note) in
+        [("rekey under traffic", rekeys, rekeyed), ("loss of the primary", loss, taken_over)]
+    {
         let (sent, lost, gap) = (report.sent, report.lost(), report.max_gap.as_millis());
         try_println!("{step:<22}{sent:>10}{lost:>8}{gap:>11} ms  {note}");
     }

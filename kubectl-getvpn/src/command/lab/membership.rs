@@ -19,16 +19,12 @@ fn find_member<'a>(lab: &'a Lab, name: &str) -> Result<&'a Node, LabError> {
     if node.role == NodeRole::Member {
         return Ok(node);
     }
-    Err(LabError::Usage(format!(
-        "{name} is a key server; only members can be evicted or admitted"
-    )))
+    Err(LabError::Usage(format!("{name} is a key server; only members can be evicted or admitted")))
 }
 
 pub(super) fn readmit_member(lab: &Lab, name: &str) -> Result<ExitCode, LabError> {
     let node = find_member(lab, name)?;
-    let request = AdmitRequest {
-        member: node.identity.clone(),
-    };
+    let request = AdmitRequest { member: node.identity.clone() };
     let admin = LabAdminClient::new(&lab.name)?;
     for group in &node.groups {
         admin.call_primary_key_server(lab, group, async |client| {
@@ -46,9 +42,7 @@ pub(super) fn readmit_member(lab: &Lab, name: &str) -> Result<ExitCode, LabError
 
 pub(super) fn evict_member(lab: &Lab, name: &str) -> Result<ExitCode, LabError> {
     let node = find_member(lab, name)?;
-    let request = EvictRequest {
-        member: node.identity.clone(),
-    };
+    let request = EvictRequest { member: node.identity.clone() };
     let admin = LabAdminClient::new(&lab.name)?;
     let mut code = ExitCode::SUCCESS;
     for group in &node.groups {

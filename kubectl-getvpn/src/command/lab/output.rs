@@ -14,26 +14,17 @@ use testbed::state::{Lab, Node};
 /// Prints the status of a lab's key servers and members.
 pub(crate) fn print_status(lab: &Lab, output: OutputFormat) -> Result<(), LabError> {
     let admin = LabAdminClient::new(&lab.name)?;
-    let key_servers: Vec<Value> = lab
-        .key_servers()
-        .map(|node| fetch_key_server_status(&admin, node))
-        .collect();
+    let key_servers: Vec<Value> =
+        lab.key_servers().map(|node| fetch_key_server_status(&admin, node)).collect();
     let members: Vec<Value> = lab.members().map(fetch_member_status).collect();
     let all = json!({ "lab": lab.name, "keyServers": key_servers, "members": members });
     match output {
         OutputFormat::Name | OutputFormat::Table | OutputFormat::Wide => {
-            try_println!(
-                "{}",
-                render_key_server_table(&key_servers, output == OutputFormat::Wide)
-            );
+            try_println!("{}", render_key_server_table(&key_servers, output == OutputFormat::Wide));
             let names = lab.groups.iter().map(|group| &group.policy);
-            let names: Vec<(u32, &str)> = names
-                .map(|policy| (policy.group_id, policy.name.as_str()))
-                .collect();
-            try_println!(
-                "{}",
-                render_member_table(&members, &names, output == OutputFormat::Wide)
-            );
+            let names: Vec<(u32, &str)> =
+                names.map(|policy| (policy.group_id, policy.name.as_str())).collect();
+            try_println!("{}", render_member_table(&members, &names, output == OutputFormat::Wide));
         }
         _ => {
             try_print!("{}", render_structured(output, &all))
@@ -43,10 +34,7 @@ pub(crate) fn print_status(lab: &Lab, output: OutputFormat) -> Result<(), LabErr
 }
 
 fn fetch_key_server_status(admin: &LabAdminClient, node: &Node) -> Value {
-    let status = node
-        .is_running()
-        .then(|| admin.fetch_status(node).ok())
-        .flatten();
+    let status = node.is_running().then(|| admin.fetch_status(node).ok()).flatten();
     json!({
         "name": node.name,
         "running": node.is_running(),
@@ -58,10 +46,7 @@ fn fetch_key_server_status(admin: &LabAdminClient, node: &Node) -> Value {
 }
 
 fn fetch_member_status(node: &Node) -> Value {
-    let status = node
-        .is_running()
-        .then(|| control::fetch_status(node).ok())
-        .flatten();
+    let status = node.is_running().then(|| control::fetch_status(node).ok()).flatten();
     json!({
         "name": node.name,
         "running": node.is_running(),
@@ -79,10 +64,7 @@ fn sum_counters(counters: &Value) -> u64 {
 
 fn render_key_server_table(key_servers: &[Value], wide: bool) -> String {
     let headings = "KEY SERVER\tROLE\tPRIORITY\tTERM\tAPPLIED\tMEMBERS\tNEXT REKEY";
-    let mut rows = vec![build_header_row(
-        headings,
-        wide.then_some("IDENTITY\tREGISTRATION"),
-    )];
+    let mut rows = vec![build_header_row(headings, wide.then_some("IDENTITY\tREGISTRATION"))];
     for server in key_servers {
         let status = &server["status"];
         let role = match (&server["running"], &status["role"]) {
@@ -210,9 +192,7 @@ pub(crate) fn print_capture_report(report: &AuditReport) -> Result<(), LabError>
             flow.protocol,
             flow.source,
             flow.destination,
-            flow.ports
-                .map(|(from, to)| format!(", port {from} -> {to}"))
-                .unwrap_or_default()
+            flow.ports.map(|(from, to)| format!(", port {from} -> {to}")).unwrap_or_default()
         );
     }
     Ok(())
@@ -235,12 +215,7 @@ mod tests {
         let table = render_key_server_table(&servers, true);
         let lines: Vec<Vec<&str>> = table
             .lines()
-            .map(|line| {
-                line.split("  ")
-                    .map(str::trim)
-                    .filter(|cell| !cell.is_empty())
-                    .collect()
-            })
+            .map(|line| line.split("  ").map(str::trim).filter(|cell| !cell.is_empty()).collect())
             .collect();
         for (column, cell) in [
             ("KEY SERVER", "ks-0"),
@@ -267,10 +242,7 @@ mod tests {
             &[server("ks-0", "Primary"), server("ks-1", "Secondary")],
             false,
         );
-        assert!(
-            table.contains("Primary") && table.contains("Learner"),
-            "{table}"
-        );
+        assert!(table.contains("Primary") && table.contains("Learner"), "{table}");
         assert!(!table.contains("Secondary"), "{table}");
     }
 
@@ -292,9 +264,6 @@ mod tests {
         assert!(empty.contains("no keys"), "{empty}");
         let evicted = json!({ "groupID": 4002, "registered": false, "trafficKeys": key, "reason": "NotAuthorized" });
         let evicted = member(evicted);
-        assert!(
-            evicted.contains("no (NotAuthorized)") && evicted.contains("4002"),
-            "{evicted}"
-        );
+        assert!(evicted.contains("no (NotAuthorized)") && evicted.contains("4002"), "{evicted}");
     }
 }

@@ -20,10 +20,7 @@ pub(super) async fn apply(
     dry_run: bool,
     prune: bool,
 ) -> Result<(), CommandError> {
-    let policies = resources
-        .groups
-        .iter()
-        .map(|group| resources.build_policy(&group.name_any()));
+    let policies = resources.groups.iter().map(|group| resources.build_policy(&group.name_any()));
     let (policies, servers) = (policies.collect::<Result<Vec<_>, _>>()?, site.connect()?);
     let primary = admin::wait_for_primary(&servers, "a primary", |_| true).await?;
     let (mut forgotten, mut new_groups) = (Vec::new(), BTreeSet::new());
@@ -45,10 +42,7 @@ pub(super) async fn apply(
         let recorded = sources.into_iter().flat_map(BTreeMap::keys);
         let mut removed = BTreeSet::from_iter(running.map(|it| &it.name).chain(recorded));
         removed.retain(|name| {
-            resources
-                .security_associations
-                .iter()
-                .all(|it| it.name_any() != **name)
+            resources.security_associations.iter().all(|it| it.name_any() != **name)
         });
         forgotten.extend(removed.into_iter().filter_map(|name| {
             let doubt = match sources.and_then(|sources| sources.get(name)) {
@@ -61,9 +55,7 @@ pub(super) async fn apply(
                 }
                 Some(_) => return None,
             };
-            Some(format!(
-                "SecurityAssociation `{name}` would be removed, but {doubt}"
-            ))
+            Some(format!("SecurityAssociation `{name}` would be removed, but {doubt}"))
         }));
     }
     for note in site.describe_outdated_gateways(resources) {
@@ -90,9 +82,7 @@ pub(super) async fn apply(
         let names = policy.security_associations.iter().map(|it| &it.name);
         let sources =
             names.filter_map(|name| Some((name.clone(), resources.sources.get(name)?.clone())));
-        site.records
-            .sources
-            .insert(policy.name.clone(), sources.collect());
+        site.records.sources.insert(policy.name.clone(), sources.collect());
         put_group(site, &servers, policy, new_groups.contains(&policy.name)).await?;
     }
     Ok(())
@@ -128,9 +118,7 @@ async fn put_group(
     let group = &policy.name;
 
     let put = async |policy: &GroupPolicy| {
-        servers
-            .request(async |client| client.put_group(policy).await)
-            .await
+        servers.request(async |client| client.put_group(policy).await).await
     };
     let recorded = site.evicted.get(group).cloned().unwrap_or_default();
     let mut known = BTreeSet::new();
@@ -142,23 +130,15 @@ async fn put_group(
     }
     for member in &recorded - &known {
         let request = EvictRequest { member };
-        servers
-            .request(async |client| client.evict(group, &request).await)
-            .await?;
+        servers.request(async |client| client.evict(group, &request).await).await?;
         try_println!("{} is evicted from {group} again", request.member);
     }
     let status = put(policy).await?;
     record_evictions(site, servers, group).await?;
     admin::wait_for_primary(servers, "the group's first keys", |primary| {
-        primary
-            .groups
-            .iter()
-            .any(|it| it.name == *group && it.rekey_sa.is_some())
+        primary.groups.iter().any(|it| it.name == *group && it.rekey_sa.is_some())
     })
     .await?;
-    try_println!(
-        "group {group} is active with policy revision {}",
-        status.policy_revision
-    );
+    try_println!("group {group} is active with policy revision {}", status.policy_revision);
     Ok(())
 }

@@ -29,11 +29,7 @@ pub(super) async fn evict(
 async fn evict_everywhere(site: &mut Site, name: &str) -> Result<ExitCode, CommandError> {
     let (servers, mut code) = (site.connect()?, ExitCode::SUCCESS);
     // A key server that has just been added knows no group.
-    let statuses = servers
-        .fetch_statuses()
-        .await
-        .into_iter()
-        .filter_map(|it| it.1.ok());
+    let statuses = servers.fetch_statuses().await.into_iter().filter_map(|it| it.1.ok());
     let newest = statuses.max_by_key(|it| it.applied_index);
     let unreachable = || {
         servers.error(&format!(
@@ -42,11 +38,7 @@ async fn evict_everywhere(site: &mut Site, name: &str) -> Result<ExitCode, Comma
     };
     for group in newest.ok_or_else(unreachable)?.groups {
         let result = evict(site, &group.name, name.to_owned()).await?;
-        code = if result == ExitCode::SUCCESS {
-            code
-        } else {
-            result
-        };
+        code = if result == ExitCode::SUCCESS { code } else { result };
     }
     Ok(code)
 }
@@ -70,11 +62,7 @@ pub(super) async fn remove(site: &mut Site, name: &str) -> Result<ExitCode, Comm
         try_println!("Delete GroupMember `{name}` from your files.");
         return Ok(code);
     }
-    if site
-        .fetch_installed_certificates()?
-        .get(name)
-        .is_some_and(Option::is_some)
-    {
+    if site.fetch_installed_certificates()?.get(name).is_some_and(Option::is_some) {
         return Err(CommandError::usage_error(format!(
             "{name} is running, and would join again; stop it first"
         )));
@@ -116,10 +104,7 @@ pub(super) async fn admit(
     let before = fetch_evictions(&servers, &group).await?;
     admin::readmit_member(&servers, &group, identity).await?;
     let admitted = &before - &fetch_evictions(&servers, &group).await?;
-    site.evicted
-        .entry(group)
-        .or_default()
-        .retain(|it| !admitted.contains(it));
+    site.evicted.entry(group).or_default().retain(|it| !admitted.contains(it));
     Ok(site.save()?)
 }
 
@@ -130,18 +115,10 @@ pub(super) async fn fetch_evictions(
     group: &str,
 ) -> Result<BTreeSet<String>, ClusterError> {
     let listed =
-        servers.request(
-            async |client| match client.status().await?.primary_admin_address {
-                Some(primary) => {
-                    client
-                        .clone()
-                        .with_addresses(vec![primary])
-                        .evicted(group)
-                        .await
-                }
-                None => client.evicted(group).await,
-            },
-        );
+        servers.request(async |client| match client.status().await?.primary_admin_address {
+            Some(primary) => client.clone().with_addresses(vec![primary]).evicted(group).await,
+            None => client.evicted(group).await,
+        });
     Ok(listed.await?.into_iter().map(|it| it.exact).collect())
 }
 

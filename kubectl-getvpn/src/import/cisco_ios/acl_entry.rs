@@ -56,10 +56,7 @@ const EMPTY_PORT_RANGE: ParseError = "the port range is empty, so the entry neve
 
 impl AclEndpoint {
     fn from_nets(nets: Vec<IpNet>) -> Self {
-        Self {
-            nets,
-            ..Self::default()
-        }
+        Self { nets, ..Self::default() }
     }
 }
 
@@ -75,11 +72,7 @@ pub(super) struct WordCursor<'a> {
 impl<'a> WordCursor<'a> {
     /// Creates a cursor for an extended ACL entry or a service definition.
     pub(super) const fn new(words: &'a [String]) -> Self {
-        Self {
-            words,
-            standard: false,
-            widened: false,
-        }
+        Self { words, standard: false, widened: false }
     }
 
     pub(super) fn peek(&self) -> Option<&'a str> {
@@ -93,9 +86,7 @@ impl<'a> WordCursor<'a> {
     }
 
     pub(super) fn consume_keyword(&mut self, keyword: &str) -> bool {
-        let found = self
-            .peek()
-            .is_some_and(|word| matches_any_keyword(word, &[keyword]));
+        let found = self.peek().is_some_and(|word| matches_any_keyword(word, &[keyword]));
         if found {
             self.next();
         }
@@ -246,9 +237,7 @@ fn parse_endpoint(words: &mut WordCursor<'_>, ipv6: bool) -> Result<AclEndpoint,
 pub(super) fn parse_ports(words: &mut WordCursor<'_>) -> Result<Vec<(u16, u16)>, ParseError> {
     let number = |words: &mut WordCursor<'_>| {
         let word = words.next().ok_or(UNEXPECTED_END)?;
-        port::parse_port(word)
-            .or_else(|| port::parse_abbreviated_port(word))
-            .ok_or(INVALID_PORT)
+        port::parse_port(word).or_else(|| port::parse_abbreviated_port(word)).ok_or(INVALID_PORT)
     };
     let numbers = |words: &mut WordCursor<'_>| {
         let mut ports = vec![number(words)?];
@@ -318,10 +307,7 @@ mod tests {
     fn parses_every_port_operator() {
         for (text, expected) in [
             ("permit tcp any any eq 22", &[(22, 22)][..]),
-            (
-                "permit tcp any any eq ftp www 443",
-                &[(21, 21), (80, 80), (443, 443)],
-            ),
+            ("permit tcp any any eq ftp www 443", &[(21, 21), (80, 80), (443, 443)]),
             ("permit udp any any range 16384 32767", &[(16_384, 32_767)]),
             ("permit udp any any gt 1023", &[(1_024, 65_535)]),
             ("permit udp any any lt 1024", &[(0, 1_023)]),
@@ -340,10 +326,7 @@ mod tests {
             .expect("an entry");
         assert!(!entry.permit);
         assert_eq!(entry.source.ports, [(22, 22)]);
-        assert_eq!(
-            entry.destination.nets,
-            ["10.1.1.1/32".parse().expect("a net")]
-        );
+        assert_eq!(entry.destination.nets, ["10.1.1.1/32".parse().expect("a net")]);
         assert_eq!(entry.conditions, ["established"]);
         let entry = parse("permit ipv6 2001:db8::/32 any").expect("an entry");
         assert_eq!(entry.destination.nets, [address::any_address_prefix(true)]);

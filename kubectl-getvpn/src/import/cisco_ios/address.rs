@@ -9,11 +9,7 @@ pub(super) const MAX_EXPANDED_PREFIXES: usize = 16;
 
 /// Returns `::/0` if `ipv6` is set, and `0.0.0.0/0` otherwise.
 pub(super) fn any_address_prefix(ipv6: bool) -> IpNet {
-    if ipv6 {
-        IpNet::V6(Ipv6Net::default())
-    } else {
-        IpNet::V4(Ipv4Net::default())
-    }
+    if ipv6 { IpNet::V6(Ipv6Net::default()) } else { IpNet::V4(Ipv4Net::default()) }
 }
 
 /// Converts an address and a wildcard mask (set bits are "don't care") to prefixes. A
@@ -56,10 +52,8 @@ pub(super) fn address_range_to_prefixes(first: Ipv4Addr, last: Ipv4Addr) -> Opti
     if first > last {
         return None;
     }
-    let nets: Vec<IpNet> = Ipv4Subnets::new(first, last, 0)
-        .take(MAX_EXPANDED_PREFIXES + 1)
-        .map(IpNet::V4)
-        .collect();
+    let nets: Vec<IpNet> =
+        Ipv4Subnets::new(first, last, 0).take(MAX_EXPANDED_PREFIXES + 1).map(IpNet::V4).collect();
     (nets.len() <= MAX_EXPANDED_PREFIXES).then_some(nets)
 }
 
@@ -77,13 +71,8 @@ pub(super) fn subtract_prefix(prefix: IpNet, excluded: IpNet) -> Vec<IpNet> {
     if !prefix.contains(&excluded) {
         return vec![prefix];
     }
-    let halves = prefix
-        .subnets(prefix.prefix_len() + 1)
-        .into_iter()
-        .flatten();
-    halves
-        .flat_map(|half| subtract_prefix(half, excluded))
-        .collect()
+    let halves = prefix.subnets(prefix.prefix_len() + 1).into_iter().flatten();
+    halves.flat_map(|half| subtract_prefix(half, excluded)).collect()
 }
 
 /// Returns whether `address` is a multicast address outside the link-local block 224.0.0.0/24.
@@ -99,10 +88,7 @@ mod tests {
     use super::*;
 
     fn nets(texts: &[&str]) -> Vec<IpNet> {
-        texts
-            .iter()
-            .map(|text| text.parse().expect("a net"))
-            .collect()
+        texts.iter().map(|text| text.parse().expect("a net")).collect()
     }
 
     fn ip(text: &str) -> Ipv4Addr {
@@ -129,16 +115,10 @@ mod tests {
         let found =
             address_range_to_prefixes(ip("10.0.0.1"), ip("10.0.0.4")).expect("few prefixes");
         assert_eq!(found, nets(&["10.0.0.1/32", "10.0.0.2/31", "10.0.0.4/32"]));
-        assert_eq!(
-            address_range_to_prefixes(ip("10.0.0.2"), ip("10.0.0.1")),
-            None
-        );
+        assert_eq!(address_range_to_prefixes(ip("10.0.0.2"), ip("10.0.0.1")), None);
         let prefix: IpNet = "10.0.0.0/30".parse().expect("a net");
         let excluded: IpNet = "10.0.0.2/32".parse().expect("a net");
-        assert_eq!(
-            subtract_prefix(prefix, excluded),
-            nets(&["10.0.0.0/31", "10.0.0.3/32"])
-        );
+        assert_eq!(subtract_prefix(prefix, excluded), nets(&["10.0.0.0/31", "10.0.0.3/32"]));
         assert_eq!(subtract_prefix(excluded, prefix), nets(&[]));
     }
 }

@@ -77,10 +77,8 @@ fn collect_imported_groups<'a>(
                 continue;
             };
             let Some(identity) = group.identity else {
-                let message = format!(
-                    "group `{}` has no `identity`; it is not imported",
-                    group.name
-                );
+                let message =
+                    format!("group `{}` has no `identity`; it is not imported", group.name);
                 notes.add(device.source, group.line, Severity::Lost, message);
                 continue;
             };
@@ -135,12 +133,7 @@ pub(super) fn validate_output(import: &ImportOutput) -> Vec<ImportNote> {
         // Ignore references to a missing group, because the user may import that group's key server
         // configuration separately.
         .filter(|rejection| rejection.reason != RejectionReason::GroupNotFound)
-        .map(|rejection| {
-            note(
-                Severity::Lost,
-                format!("the operator would reject {rejection}"),
-            )
-        })
+        .map(|rejection| note(Severity::Lost, format!("the operator would reject {rejection}")))
         .collect();
     for result in &validation.groups {
         let Ok(validated) = &result.outcome else {

@@ -24,8 +24,7 @@ pub(super) struct DeviceParser<'a> {
 impl DeviceParser<'_> {
     fn add_note(&mut self, statement: &Statement, severity: Severity, reason: &str) {
         let message = format!("`{}`: {reason}", statement.redacted_text());
-        self.notes
-            .add(self.device.source, statement.line, severity, message);
+        self.notes.add(self.device.source, statement.line, severity, message);
     }
 
     fn report_not_imported(&mut self, statement: &Statement, reason: &str) {
@@ -53,15 +52,8 @@ pub(super) fn parse_devices(
     notes: &mut ImportNotes,
 ) -> Vec<Device> {
     let read = sources.iter().map(|source| {
-        let device = Device {
-            source: notes.add_source(source.name),
-            ..Device::default()
-        };
-        let mut parser = DeviceParser {
-            device,
-            notes,
-            keep_routers,
-        };
+        let device = Device { source: notes.add_source(source.name), ..Device::default() };
+        let mut parser = DeviceParser { device, notes, keep_routers };
         for statement in running_config::parse_configuration(source.text) {
             parser.parse_command(&statement);
         }

@@ -128,10 +128,7 @@ fn match_patterns(commands: CommandPatterns, words: &[String]) -> Option<Matched
         let lower = word.to_ascii_lowercase();
         let is_wildcard =
             |command: &Vec<&'static str>| matches!(pattern_word(command), None | Some("*"));
-        let exact = candidates
-            .iter()
-            .filter_map(pattern_word)
-            .any(|it| it == lower);
+        let exact = candidates.iter().filter_map(pattern_word).any(|it| it == lower);
         if !exact && candidates.iter().any(is_wildcard) {
             candidates.retain(is_wildcard);
             expanded.push(word.clone());
@@ -142,22 +139,15 @@ fn match_patterns(commands: CommandPatterns, words: &[String]) -> Option<Matched
         } else {
             expand_keyword(
                 &lower,
-                candidates
-                    .iter()
-                    .filter_map(pattern_word)
-                    .filter(|it| *it != "."),
+                candidates.iter().filter_map(pattern_word).filter(|it| *it != "."),
             )?
         };
         candidates.retain(|command| pattern_word(command) == Some(keyword));
         expanded.push(keyword.to_owned());
     }
-    let complete = candidates
-        .iter()
-        .any(|command| matches!(command.get(words.len()), None | Some(&".")));
-    Some(MatchedCommand {
-        words: expanded,
-        complete,
-    })
+    let complete =
+        candidates.iter().any(|command| matches!(command.get(words.len()), None | Some(&".")));
+    Some(MatchedCommand { words: expanded, complete })
 }
 
 /// Returns whether `word` equals one of `keywords`, ignoring case.
@@ -172,9 +162,8 @@ pub(super) fn expand_keyword<'a>(
 ) -> Option<&'a str> {
     let mut found: Option<&'a str> = None;
     for keyword in keywords {
-        let begins = keyword
-            .get(..word.len())
-            .is_some_and(|start| start.eq_ignore_ascii_case(word));
+        let begins =
+            keyword.get(..word.len()).is_some_and(|start| start.eq_ignore_ascii_case(word));
         if !begins || word.is_empty() {
             continue;
         }
@@ -199,9 +188,7 @@ pub(super) fn is_non_getvpn_command(word: &str, on_interface: bool) -> bool {
 /// Returns whether a known top-level IOS command starts with `word`. If `exact` is false, `word`
 /// may be an unambiguous abbreviation.
 pub(super) fn is_global_keyword(word: &str, exact: bool) -> bool {
-    let getvpn_keywords = GLOBAL_COMMANDS
-        .iter()
-        .filter_map(|command| command.split(' ').next());
+    let getvpn_keywords = GLOBAL_COMMANDS.iter().filter_map(|command| command.split(' ').next());
     expand_keyword(word, getvpn_keywords.chain(NON_GETVPN_KEYWORDS.split(' ')))
         .is_some_and(|keyword| !exact || keyword.len() == word.len())
 }

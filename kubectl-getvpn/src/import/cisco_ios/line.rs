@@ -25,8 +25,7 @@ pub(super) fn strip_prompt(line: &str) -> (Prompt, &str) {
             None => (prompt, Some("")),
         };
         let plain = |text: &str, more: &str| {
-            text.chars()
-                .all(|c| c.is_ascii_alphanumeric() || more.contains(c))
+            text.chars().all(|c| c.is_ascii_alphanumeric() || more.contains(c))
         };
         match mode {
             Some(mode) if plain(host, "-_./:") && plain(mode, "-_.") => {
@@ -48,14 +47,9 @@ pub(super) fn strip_prompt(line: &str) -> (Prompt, &str) {
 
 /// Returns whether a line is an IOS error that rejects the preceding command.
 pub(super) fn is_command_error(content: &str) -> bool {
-    [
-        "% Invalid input",
-        "% Incomplete command",
-        "% Ambiguous command",
-        "% Unknown command",
-    ]
-    .iter()
-    .any(|start| content.starts_with(start))
+    ["% Invalid input", "% Incomplete command", "% Ambiguous command", "% Unknown command"]
+        .iter()
+        .any(|start| content.starts_with(start))
 }
 
 /// Returns whether a line is a comment or router output rather than a configuration command.
@@ -94,18 +88,10 @@ pub(super) fn split_words(content: &str) -> Vec<String> {
     let converted = convert_show_access_lists(content);
     let content = converted.as_deref().unwrap_or(content);
     let words = content.split_whitespace().map(str::to_owned);
-    let free_text_keywords = [
-        "description",
-        "remark",
-        "banner",
-        "username",
-        "snmp-server",
-        "enable",
-    ];
-    let has_free_text = words
-        .clone()
-        .take(3)
-        .any(|word| matches_any_keyword(&word, &free_text_keywords));
+    let free_text_keywords =
+        ["description", "remark", "banner", "username", "snmp-server", "enable"];
+    let has_free_text =
+        words.clone().take(3).any(|word| matches_any_keyword(&word, &free_text_keywords));
     if has_free_text {
         words.collect()
     } else {
@@ -179,11 +165,7 @@ mod tests {
     #[test]
     fn strips_prompts_from_commands() {
         for (line, prompt, rest) in [
-            (
-                "R1(config-if)#crypto map M",
-                Prompt::Configuration,
-                "crypto map M",
-            ),
+            ("R1(config-if)#crypto map M", Prompt::Configuration, "crypto map M"),
             ("  R1(config)# end", Prompt::Configuration, "end"),
             ("R1#show run", Prompt::Exec, "show run"),
             ("R1>enable", Prompt::Exec, "enable"),

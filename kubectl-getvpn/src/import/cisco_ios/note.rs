@@ -137,7 +137,5 @@ impl ImportNotes {
 
 /// Replaces control characters with spaces, so that a note is always a single line.
 fn to_single_line(text: &str) -> String {
-    text.chars()
-        .map(|c| if c.is_control() { ' ' } else { c })
-        .collect()
+    text.chars().map(|c| if c.is_control() { ' ' } else { c }).collect()
 }

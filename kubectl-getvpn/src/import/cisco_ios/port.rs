@@ -95,10 +95,7 @@ pub(super) fn parse_protocol(word: &str, ipv6: bool) -> Option<Option<u8>> {
         return Some((number > 0).then_some(number));
     }
     let any = ["ip", "ipv4", "ipv6"];
-    let name = expand_keyword(
-        word,
-        PROTOCOLS_BY_NAME.iter().map(|(name, _)| *name).chain(any),
-    )?;
+    let name = expand_keyword(word, PROTOCOLS_BY_NAME.iter().map(|(name, _)| *name).chain(any))?;
     if any.contains(&name) {
         return Some(None);
     }
@@ -131,8 +128,5 @@ pub(super) fn parse_port(word: &str) -> Option<u16> {
 
 /// Parses an abbreviated port name.
 pub(super) fn parse_abbreviated_port(word: &str) -> Option<u16> {
-    parse_port(expand_keyword(
-        word,
-        PORTS_BY_NAME.iter().map(|(name, _)| *name),
-    )?)
+    parse_port(expand_keyword(word, PORTS_BY_NAME.iter().map(|(name, _)| *name))?)
 }

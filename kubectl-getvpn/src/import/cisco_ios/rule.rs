@@ -160,14 +160,12 @@ fn expand_acl_entry(
 ) {
     let text = &entry.text;
     let (severity, effect) = match (entry.permit, role) {
-        (true, AclRole::Group) => (
-            Severity::Changed,
-            "all packets that match the rest of the entry are encrypted",
-        ),
-        (true, AclRole::Member) => (
-            Severity::Changed,
-            "all packets that match the rest of the entry are blocked",
-        ),
+        (true, AclRole::Group) => {
+            (Severity::Changed, "all packets that match the rest of the entry are encrypted")
+        }
+        (true, AclRole::Member) => {
+            (Severity::Changed, "all packets that match the rest of the entry are blocked")
+        }
         (false, _) => (Severity::Lost, DENY_ENTRY_OMITTED_MESSAGE),
     };
     let mut widened = false;
@@ -205,9 +203,7 @@ fn expand_acl_entry(
         Err(problem) if note_and_keep(&problem) => vec![ProtocolAndPorts::default()],
         Err(_) => return,
     };
-    let pairs = sources
-        .iter()
-        .flat_map(|&from| destinations.iter().map(move |&to| (from, to)));
+    let pairs = sources.iter().flat_map(|&from| destinations.iter().map(move |&to| (from, to)));
     for (source, destination) in pairs {
         for service in &services {
             for source_ports in chunk_port_ranges(&service.source_ports) {
@@ -249,11 +245,7 @@ fn resolve_services(device: &Device, entry: &AclEntry) -> Result<Vec<ProtocolAnd
 /// Splits port ranges into chunks that each fit in one rule. An empty list (any port) yields one
 /// empty chunk.
 fn chunk_port_ranges(ranges: &[(u16, u16)]) -> Vec<&[(u16, u16)]> {
-    if ranges.is_empty() {
-        vec![ranges]
-    } else {
-        ranges.chunks(MAX_PORT_RANGES).collect()
-    }
+    if ranges.is_empty() { vec![ranges] } else { ranges.chunks(MAX_PORT_RANGES).collect() }
 }
 
 fn resolve_networks(device: &Device, endpoint: &AclEndpoint) -> Result<Vec<IpNet>, String> {

@@ -78,11 +78,7 @@ pub(super) fn parse_configuration(text: &str) -> Vec<Statement> {
             Prompt::None => unprompted.chars().take_while(|c| c.is_whitespace()).count(),
             _ => 0,
         };
-        pending = Some(PendingCommand {
-            line: index.saturating_add(1),
-            indent,
-            words,
-        });
+        pending = Some(PendingCommand { line: index.saturating_add(1), indent, words });
     }
     if let Some(last) = pending {
         running.apply_command(last.line, last.indent, last.words);
@@ -217,12 +213,7 @@ impl RunningConfig {
     fn push_statement(&mut self, line: usize, words: Vec<String>, mode: ConfigMode) -> usize {
         let depth = self.mode_path.len();
         let children = &mut self.enclosing_block_at_depth(depth).children;
-        children.push(Statement {
-            line,
-            words,
-            mode,
-            ..Statement::default()
-        });
+        children.push(Statement { line, words, mode, ..Statement::default() });
         children.len().saturating_sub(1)
     }
 
@@ -237,11 +228,7 @@ impl RunningConfig {
             && is(0, "access-list")
             && let Some(number) = parse_number_at(&words, 1)
         {
-            let kind = if matches!(number, 1..=99 | 1300..=1999) {
-                "standard"
-            } else {
-                "extended"
-            };
+            let kind = if matches!(number, 1..=99 | 1300..=1999) { "standard" } else { "extended" };
             let list = ["ip", "access-list", kind, &number.to_string()].map(str::to_owned);
             self.add_command(line, list.to_vec());
             let entry = words.split_off(2);

@@ -48,10 +48,7 @@ impl Statement {
 
     /// Returns whether the command starts with `keywords`, ignoring case.
     pub(super) fn starts_with(&self, keywords: &[&str]) -> bool {
-        keywords
-            .iter()
-            .enumerate()
-            .all(|(index, keyword)| self.word_is(index, keyword))
+        keywords.iter().enumerate().all(|(index, keyword)| self.word_is(index, keyword))
     }
 
     /// Returns the index of the first occurrence of `keyword`.
@@ -75,10 +72,7 @@ impl Statement {
             "passphrase",
             "community",
         ];
-        let hidden = SECRET_KEYWORDS
-            .iter()
-            .filter_map(|name| self.find_keyword(name))
-            .min();
+        let hidden = SECRET_KEYWORDS.iter().filter_map(|name| self.find_keyword(name)).min();
         match hidden {
             Some(at) if at + 1 < self.words.len() => {
                 let shown = self.words.get(..=at).unwrap_or_default();

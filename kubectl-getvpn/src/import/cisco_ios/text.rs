@@ -57,9 +57,7 @@ const PAGER_PROMPTS: [&str; 4] = ["--More--", "-- More --", "<--- More --->", "-
 /// Strips a leading pager prompt such as `--More--`. Some terminal logs lack the backspaces that
 /// would erase it.
 fn strip_pager_prompt(line: &str) -> String {
-    let found = PAGER_PROMPTS
-        .iter()
-        .find_map(|pager| line.trim_start().strip_prefix(pager));
+    let found = PAGER_PROMPTS.iter().find_map(|pager| line.trim_start().strip_prefix(pager));
     found.map_or_else(|| line.to_owned(), str::to_owned)
 }
 
@@ -74,11 +72,7 @@ mod tests {
             "ip\u{a0}access\u{96}list\u{2009}\u{93}a\u{94}",
             "\u{200b}ip access\u{2013}li\u{ad}st \"a\"",
         ] {
-            assert_eq!(
-                apply_terminal_control_characters(line),
-                "ip access-list \"a\"",
-                "{line:?}"
-            );
+            assert_eq!(apply_terminal_control_characters(line), "ip access-list \"a\"", "{line:?}");
         }
     }
 
@@ -91,11 +85,7 @@ mod tests {
             "\u{1b}[K permit\r",
             "<--- More ---> permit",
         ] {
-            assert_eq!(
-                apply_terminal_control_characters(line).trim(),
-                "permit",
-                "{line:?}"
-            );
+            assert_eq!(apply_terminal_control_characters(line).trim(), "permit", "{line:?}");
         }
         assert_eq!(split_terminal_lines("a\rb\r"), ["a", "b", ""]);
         assert_eq!(split_terminal_lines("a\u{b}b\u{2028}c"), ["a", "b", "c"]);

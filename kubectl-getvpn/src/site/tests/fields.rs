@@ -68,18 +68,12 @@ pub(super) fn parse(specs: &str) -> Value {
 
 pub(super) fn to_resources(specs: &Value) -> Option<ValidatedManifests> {
     Some(ValidatedManifests {
-        groups: vec![GetVpnGroup::new(
-            "wan",
-            from_value(specs["group"].clone()).ok()?,
-        )],
+        groups: vec![GetVpnGroup::new("wan", from_value(specs["group"].clone()).ok()?)],
         security_associations: vec![SecurityAssociation::new(
             "lans",
             from_value(specs["association"].clone()).ok()?,
         )],
-        members: vec![GroupMember::new(
-            "paris",
-            from_value(specs["member"].clone()).ok()?,
-        )],
+        members: vec![GroupMember::new("paris", from_value(specs["member"].clone()).ok()?)],
         warnings: Vec::new(),
         skipped: Vec::new(),
         sources: Default::default(),
@@ -95,18 +89,12 @@ fn schema() -> Value {
 
 /// Returns the smallest value that has the schema's type.
 fn placeholder(schema: &Value) -> Value {
-    let required = schema["required"]
-        .as_array()
-        .into_iter()
-        .flatten()
-        .filter_map(Value::as_str);
+    let required = schema["required"].as_array().into_iter().flatten().filter_map(Value::as_str);
     match schema["type"].as_str() {
         _ if !schema["default"].is_null() => schema["default"].clone(),
         _ if schema["enum"].is_array() => schema["enum"][0].clone(),
         _ if schema["format"] == "date-time" => json!("2030-01-01T00:00:00Z"),
-        Some("object") => required
-            .map(|it| (it, placeholder(&schema["properties"][it])))
-            .collect(),
+        Some("object") => required.map(|it| (it, placeholder(&schema["properties"][it]))).collect(),
         Some("array") => json!([]),
         Some("integer") => json!(schema["minimum"].as_f64().unwrap_or(0.0) as i64),
         _ => json!("1"),
@@ -115,19 +103,13 @@ fn placeholder(schema: &Value) -> Value {
 
 /// Returns copies of `value` in which one field differs, each with that field's path.
 fn vary(schema: &Value, value: &Value, path: &str) -> Vec<(String, Value)> {
-    let value = if value.is_null() {
-        placeholder(schema)
-    } else {
-        value.clone()
-    };
+    let value = if value.is_null() { placeholder(schema) } else { value.clone() };
     if let Some(fields) = schema["properties"].as_object() {
         let mut all = Vec::new();
         for (name, field) in fields {
-            for (path, other) in vary(
-                field,
-                &value[name],
-                format!("{path}.{name}").trim_start_matches('.'),
-            ) {
+            for (path, other) in
+                vary(field, &value[name], format!("{path}.{name}").trim_start_matches('.'))
+            {
                 let mut copy = value.clone();
                 copy[name] = other;
                 all.push((path, copy));
@@ -158,26 +140,18 @@ fn find_silent_fields(
     samples: &[Value],
     run: impl Fn(&ValidatedManifests) -> (String, Vec<String>),
 ) -> BTreeSet<String> {
-    let (mut all, mut noticed) = (
-        BTreeSet::new(),
-        BTreeSet::from(EXPLAINED.map(str::to_owned)),
-    );
+    let (mut all, mut noticed) = (BTreeSet::new(), BTreeSet::from(EXPLAINED.map(str::to_owned)));
     for sample in samples {
         let (before, _) = run(&to_resources(sample).expect("a valid sample"));
         assert!(!before.contains("Err("), "{before}");
         for (path, specs) in vary(&schema(), sample, "") {
             let field = path.split_once('.').expect("a field").1;
             let names_field = |warning: &String| {
-                warning
-                    .split('`')
-                    .any(|it| it == field || field.starts_with(&format!("{it}.")))
+                warning.split('`').any(|it| it == field || field.starts_with(&format!("{it}.")))
             };
-            if to_resources(&specs)
-                .map(|it| run(&it))
-                .is_some_and(|(after, warnings)| {
-                    after != before || warnings.iter().any(names_field)
-                })
-            {
+            if to_resources(&specs).map(|it| run(&it)).is_some_and(|(after, warnings)| {
+                after != before || warnings.iter().any(names_field)
+            }) {
                 noticed.insert(path.clone());
             }
             all.insert(path);
@@ -193,10 +167,7 @@ fn build_site(resources: &ValidatedManifests) -> (String, BTreeSet<String>) {
     let gateways = site
         .build_gateways(resources, &mut notes)
         .map(|all| Value::from_iter(all.iter().map(|it| json!(it.config))));
-    (
-        format!("{:?} {gateways:?}", resources.build_policy("wan")),
-        notes,
-    )
+    (format!("{:?} {gateways:?}", resources.build_policy("wan")), notes)
 }
 
 #[test]
@@ -208,16 +179,10 @@ fn site_ignores_no_field_silently() {
 }
 
 fn read_sources(path: &Path) -> String {
-    let name = path
-        .file_stem()
-        .and_then(|it| it.to_str())
-        .unwrap_or_default();
+    let name = path.file_stem().and_then(|it| it.to_str()).unwrap_or_default();
     match std::fs::read_dir(path) {
         _ if ["tests", "warnings"].contains(&name) => String::new(),
-        Ok(entries) => entries
-            .flatten()
-            .map(|it| read_sources(&it.path()))
-            .collect(),
+        Ok(entries) => entries.flatten().map(|it| read_sources(&it.path())).collect(),
         Err(_) => std::fs::read_to_string(path)
             .unwrap_or_default()
             .split("#[cfg(test)]\nmod tests {")
@@ -237,18 +202,10 @@ fn find_fields_that_the_operator_ignores() -> BTreeSet<String> {
     });
     let read: BTreeSet<String> = code
         .split('.')
-        .filter_map(|it| {
-            it.split(|it: char| !it.is_alphanumeric() && it != '_')
-                .next()
-        })
+        .filter_map(|it| it.split(|it: char| !it.is_alphanumeric() && it != '_').next())
         .map(|it| it.replace('_', ""))
         .collect();
-    silent.retain(|path| {
-        !path
-            .split('.')
-            .skip(1)
-            .all(|it| read.contains(&it.to_lowercase()))
-    });
+    silent.retain(|path| !path.split('.').skip(1).all(|it| read.contains(&it.to_lowercase())));
     silent
 }
 
@@ -265,10 +222,7 @@ fn policy_fields_are_reported_with_external_key_servers() {
     );
     let mut silent = find_silent_fields(&[sample], |it| {
         (
-            format!(
-                "{:?}",
-                build_config(&it.members[0], &it.groups[0], "wan", &[])
-            ),
+            format!("{:?}", build_config(&it.members[0], &it.groups[0], "wan", &[])),
             collect_group_warnings(&it.groups[0], 0),
         )
     });

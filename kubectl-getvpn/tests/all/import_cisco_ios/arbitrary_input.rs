@@ -41,10 +41,7 @@ fn ios_like_text() -> impl Strategy<Value = String> {
 
 /// Asserts that the output for `text` passes API server validation and is deterministic.
 fn assert_import_invariants(text: &str) {
-    let source = [
-        IosConfigFile { name: "x", text },
-        IosConfigFile { name: "y", text },
-    ];
+    let source = [IosConfigFile { name: "x", text }, IosConfigFile { name: "y", text }];
     for sources in [&source[..1], &source[..]] {
         let import = cisco_ios::convert(sources);
         if import.is_empty() {

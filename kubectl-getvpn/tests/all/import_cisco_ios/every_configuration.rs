@@ -21,15 +21,9 @@ fn every_sample_yields_valid_resources() {
 fn every_sample_matches_its_golden_file() {
     for names in CASES {
         let yaml = import(names).to_yaml();
-        assert_eq!(
-            yaml,
-            import(names).to_yaml(),
-            "the same input gives the same output"
-        );
+        assert_eq!(yaml, import(names).to_yaml(), "the same input gives the same output");
         let stem = names.last().expect("a name").trim_end_matches(".cfg");
-        let path = fixtures_directory()
-            .join("expected")
-            .join(format!("{stem}.yaml"));
+        let path = fixtures_directory().join("expected").join(format!("{stem}.yaml"));
         if std::env::var_os("UPDATE_EXPECTED").is_some() {
             std::fs::write(&path, &yaml).expect("the file can be written");
         }

@@ -40,24 +40,9 @@ fn key_server_becomes_group_with_timers_peers_and_ordered_rules() {
             ("getvpn-policy-50", Action::Permit, Protocol::Any),
         ]
     );
-    assert!(
-        association
-            .rules
-            .iter()
-            .all(|rule| rule.mirror == Mirror::Auto)
-    );
-    assert_noted!(
-        import,
-        "crypto isakmp key",
-        Lost,
-        "pre-shared keys are not imported"
-    );
-    assert_noted!(
-        import,
-        "crypto ipsec transform-set",
-        Changed,
-        "GCM replaces CBC with HMAC"
-    );
+    assert!(association.rules.iter().all(|rule| rule.mirror == Mirror::Auto));
+    assert_noted!(import, "crypto isakmp key", Lost, "pre-shared keys are not imported");
+    assert_noted!(import, "crypto ipsec transform-set", Changed, "GCM replaces CBC with HMAC");
     assert_noted!(
         import,
         "rekey authentication",
@@ -72,10 +57,7 @@ fn a_multicast_group_with_certificates_keeps_address_port_and_subjects() {
     let manifests = assert_valid(&import);
     let group = &manifests.groups[0].spec;
     let multicast = group.rekey.multicast.as_ref().expect("multicast");
-    assert_eq!(
-        (multicast.address.as_str(), multicast.port),
-        ("239.0.1.2", 848)
-    );
+    assert_eq!((multicast.address.as_str(), multicast.port), ("239.0.1.2", 848));
     assert_eq!(group.rekey.retransmit.attempts, 3);
     assert_eq!(group.rekey.retransmit.period_seconds, 15);
     assert_eq!(group.authorization.mode, AuthorizationMode::Certificate);
@@ -93,10 +75,7 @@ fn a_multicast_group_with_certificates_keeps_address_port_and_subjects() {
     let rules = &manifests.security_associations[0].spec.rules;
     assert_eq!(rules.len(), 4, "the mirrored pair is one rule");
     assert_eq!(
-        manifests.security_associations[0]
-            .spec
-            .anti_replay
-            .window_milliseconds,
+        manifests.security_associations[0].spec.anti_replay.window_milliseconds,
         Some(1_500)
     );
 }
@@ -106,46 +85,20 @@ fn merges_key_servers_and_members_across_configurations() {
     let import = import(CASES[3]);
     let manifests = assert_valid(&import);
     assert_eq!(manifests.groups.len(), 1, "one group, described twice");
-    let key_servers = manifests.groups[0]
-        .spec
-        .key_servers
-        .as_ref()
-        .expect("key servers");
-    let priorities: Vec<(i32, i32)> = key_servers
-        .priorities
-        .iter()
-        .map(|entry| (entry.ordinal.0, entry.priority))
-        .collect();
+    let key_servers = manifests.groups[0].spec.key_servers.as_ref().expect("key servers");
+    let priorities: Vec<(i32, i32)> =
+        key_servers.priorities.iter().map(|entry| (entry.ordinal.0, entry.priority)).collect();
     assert_eq!(priorities, [(0, 75), (1, 90)]);
     // With several key servers, the members' registration SA lifetime is capped at the key servers'
     // lifetime.
-    assert_eq!(
-        manifests.groups[0]
-            .spec
-            .registration
-            .member_lifetime_seconds,
-        600
-    );
+    assert_eq!(manifests.groups[0].spec.registration.member_lifetime_seconds, 600);
     assert_eq!(manifests.members.len(), 2);
     assert_eq!(manifests.members[0].spec.key_server_order.len(), 2);
     assert!(manifests.members[1].spec.key_server_order.is_empty());
-    assert_eq!(
-        manifests.members[1].spec.local_interface.as_deref(),
-        Some("eth0")
-    );
-    assert!(
-        import
-            .notes
-            .iter()
-            .any(|note| note.source == "04-group-member-2.cfg"
-                && note.message.contains("10.0.0.9 is not a key server"))
-    );
-    assert_noted!(
-        import,
-        "client registration",
-        Changed,
-        "interface Loopback0 is not protected"
-    );
+    assert_eq!(manifests.members[1].spec.local_interface.as_deref(), Some("eth0"));
+    assert!(import.notes.iter().any(|note| note.source == "04-group-member-2.cfg"
+        && note.message.contains("10.0.0.9 is not a key server")));
+    assert_noted!(import, "client registration", Changed, "interface Loopback0 is not protected");
 }
 
 #[test]

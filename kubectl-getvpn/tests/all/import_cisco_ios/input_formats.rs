@@ -45,19 +45,14 @@ access-list 130 permit udp 10.60.0.0 0.0.255.255 10.60.0.0 0.0.255.255 range 500
 /// Returns the imported YAML without comments, because comments contain line numbers.
 fn yaml_without_comments(import: &ImportOutput) -> String {
     let yaml = import.to_yaml();
-    let lines = yaml
-        .lines()
-        .filter(|line| !line.trim_start().starts_with('#'));
+    let lines = yaml.lines().filter(|line| !line.trim_start().starts_with('#'));
     lines.map(|line| format!("{line}\n")).collect()
 }
 
 fn import_bytes(bytes: &[u8]) -> String {
     let text = runtime::text::decode_lenient(bytes);
     import_and_validate(&text);
-    yaml_without_comments(&cisco_ios::convert(&[IosConfigFile {
-        name: "x",
-        text: &text,
-    }]))
+    yaml_without_comments(&cisco_ios::convert(&[IosConfigFile { name: "x", text: &text }]))
 }
 
 /// Applies `change` to each line of the reference configuration.
@@ -67,10 +62,7 @@ fn map_lines(change: impl Fn(&str) -> String) -> String {
 
 fn assert_same(form: &str, bytes: &[u8]) {
     let (found, expected) = (import_bytes(bytes), import_bytes(RUNNING_CONFIG.as_bytes()));
-    assert!(
-        found == expected,
-        "{form}: is\n{found}\nand not\n{expected}"
-    );
+    assert!(found == expected, "{form}: is\n{found}\nand not\n{expected}");
 }
 
 #[test]
@@ -78,38 +70,20 @@ fn every_indentation_and_every_prompt_gives_the_same_resources() {
     let indent = |line: &str| line.len() - line.trim_start().len();
     for (form, text) in [
         ("flat", map_lines(|line| format!("{}\n", line.trim()))),
-        (
-            "deeper",
-            map_lines(|line| format!("{}{line}\n", " ".repeat(4 + 3 * indent(line)))),
-        ),
-        (
-            "tabs",
-            map_lines(|line| format!("{}{}\n", "\t".repeat(indent(line)), line.trim())),
-        ),
+        ("deeper", map_lines(|line| format!("{}{line}\n", " ".repeat(4 + 3 * indent(line))))),
+        ("tabs", map_lines(|line| format!("{}{}\n", "\t".repeat(indent(line)), line.trim()))),
         (
             "all but the first line",
             map_lines(|line| {
-                let indent = if line.starts_with("hostname") {
-                    ""
-                } else {
-                    "  "
-                };
+                let indent = if line.starts_with("hostname") { "" } else { "  " };
                 format!("{indent}{line}\n")
             }),
         ),
-        (
-            "prompts",
-            map_lines(|line| format!("hub(config-any)#{}\n", line.trim())),
-        ),
-        (
-            "prompts in a list",
-            map_lines(|line| format!("   hub(config)# {}\n", line.trim())),
-        ),
+        ("prompts", map_lines(|line| format!("hub(config-any)#{}\n", line.trim()))),
+        ("prompts in a list", map_lines(|line| format!("   hub(config)# {}\n", line.trim()))),
         (
             "a line at column 0",
-            RUNNING_CONFIG
-                .replace("  address ipv4", "address ipv4")
-                .replace("   local", "local"),
+            RUNNING_CONFIG.replace("  address ipv4", "address ipv4").replace("   local", "local"),
         ),
         ("quoted by mail", map_lines(|line| format!("> {line}\n"))),
     ] {
@@ -119,38 +93,21 @@ fn every_indentation_and_every_prompt_gives_the_same_resources() {
 
 #[test]
 fn every_encoding_and_line_end_gives_the_same_resources() {
-    let accented = RUNNING_CONFIG.replace(
-        "hostname hub\n",
-        "hostname hub\nsnmp-server location Zürich\n",
-    );
+    let accented =
+        RUNNING_CONFIG.replace("hostname hub\n", "hostname hub\nsnmp-server location Zürich\n");
     let wide: Vec<u16> = accented.encode_utf16().collect();
     let marked = |mark: &[u8], bytes: Vec<u8>| [mark, &bytes].concat();
     for (form, bytes) in [
-        (
-            "byte-order mark",
-            marked(b"\xef\xbb\xbf", RUNNING_CONFIG.into()),
-        ),
+        ("byte-order mark", marked(b"\xef\xbb\xbf", RUNNING_CONFIG.into())),
         (
             "UTF-16, low byte first",
-            marked(
-                b"\xff\xfe",
-                wide.iter().flat_map(|unit| unit.to_le_bytes()).collect(),
-            ),
+            marked(b"\xff\xfe", wide.iter().flat_map(|unit| unit.to_le_bytes()).collect()),
         ),
         (
             "UTF-16, high byte first",
-            marked(
-                b"\xfe\xff",
-                wide.iter().flat_map(|unit| unit.to_be_bytes()).collect(),
-            ),
+            marked(b"\xfe\xff", wide.iter().flat_map(|unit| unit.to_be_bytes()).collect()),
         ),
-        (
-            "Latin-1",
-            accented
-                .chars()
-                .filter_map(|c| u8::try_from(c).ok())
-                .collect(),
-        ),
+        ("Latin-1", accented.chars().filter_map(|c| u8::try_from(c).ok()).collect()),
         ("CR LF", RUNNING_CONFIG.replace('\n', "\r\n").into()),
         ("CR", RUNNING_CONFIG.replace('\n', "\r").into()),
         ("CR CR LF", RUNNING_CONFIG.replace('\n', "\r\r\n").into()),
@@ -164,13 +121,11 @@ fn terminal_artifacts_are_ignored() {
     let pager = |prompt: &str| {
         let lines = RUNNING_CONFIG.lines().enumerate();
         lines
-            .map(|(index, line)| {
-                if index % 7 == 6 {
-                    format!("{prompt}{line}\n")
-                } else {
-                    format!("{line}\n")
-                }
-            })
+            .map(
+                |(index, line)| {
+                    if index % 7 == 6 { format!("{prompt}{line}\n") } else { format!("{line}\n") }
+                },
+            )
             .collect::<String>()
     };
     let backspaces = "\u{8}".repeat(9);
@@ -180,21 +135,14 @@ fn terminal_artifacts_are_ignored() {
     );
     let typed = map_lines(|line| {
         let rejected = "hub(config-x)#sa ipsec foo bar\n                  ^\n% Invalid input detected at '^' marker.\n\n";
-        let before = if line.contains("redundancy") {
-            rejected
-        } else {
-            ""
-        };
+        let before = if line.contains("redundancy") { rejected } else { "" };
         format!(
             "{before}hub(config-x)#{}\n*Mar  1 00:10:00.001: %SYS-5-CONFIG_I: Configured from console\n",
             line.trim()
         )
     });
     for (form, text) in [
-        (
-            "pager, written over",
-            pager(&format!(" --More-- {backspaces}        {backspaces}")),
-        ),
+        ("pager, written over", pager(&format!(" --More-- {backspaces}        {backspaces}"))),
         ("pager, carriage return", pager(" --More-- \r          \r")),
         ("pager, left as it is", pager(" --More-- ")),
         ("log of `show running-config`", logged),
@@ -237,15 +185,9 @@ fn commands_are_interpreted_as_on_ios() {
         ),
         (
             "a group that is opened again",
-            format!(
-                "{}{again}",
-                RUNNING_CONFIG.replace("   peer address ipv4 10.40.0.2\n", "")
-            ),
+            format!("{}{again}", RUNNING_CONFIG.replace("   peer address ipv4 10.40.0.2\n", "")),
         ),
-        (
-            "remarks behind commands",
-            map_lines(|line| format!("{line} ! as planned\n")),
-        ),
+        ("remarks behind commands", map_lines(|line| format!("{line} ! as planned\n"))),
         (
             "what was there before and is removed",
             format!(
@@ -294,8 +236,6 @@ fn priorities_above_100_keep_their_order() {
     let files =
         [("hub", &first), ("spare", &second)].map(|(name, text)| IosConfigFile { name, text });
     let yaml = yaml_without_comments(&cisco_ios::convert(&files));
-    let priorities = yaml
-        .lines()
-        .filter_map(|line| line.trim().strip_prefix("priority: "));
+    let priorities = yaml.lines().filter_map(|line| line.trim().strip_prefix("priority: "));
     assert_eq!(Vec::from_iter(priorities), ["99", "100"], "{yaml}");
 }

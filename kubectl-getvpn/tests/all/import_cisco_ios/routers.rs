@@ -33,19 +33,12 @@ fn every_key_server_sample_yields_valid_gdoi_groups() {
     for names in CASES {
         let Some((import, routers)) = import_samples(names) else {
             // Only the samples without a key server may fail to import.
-            assert!(matches!(
-                names,
-                ["12-member-many.cfg" | "15-inverted-lists.cfg"]
-            ));
+            assert!(matches!(names, ["12-member-many.cfg" | "15-inverted-lists.cfg"]));
             continue;
         };
         // `09-migration.cfg` has a member whose group is not in the input, so skip operator
         // validation for it.
-        let check = if names == ["09-migration.cfg"] {
-            load
-        } else {
-            assert_valid
-        };
+        let check = if names == ["09-migration.cfg"] { load } else { assert_valid };
         let policy = first_group_policy(&check(&import));
         assert!(policy.registration.gdoi.is_some(), "{names:?}");
         assert_eq!(policy.validate(), Ok(()));
@@ -83,32 +76,20 @@ fn resources_and_router_scripts_match_golden_files() {
 
 #[test]
 fn rollback_script_undoes_migration_script() {
-    let (server, member) = (
-        read_sample("01-key-server-unicast.cfg"),
-        read_sample("03-member-fail-close.cfg"),
-    );
+    let (server, member) =
+        (read_sample("01-key-server-unicast.cfg"), read_sample("03-member-fail-close.cfg"));
     let member = member.replace("10.0.6.2\n", "10.0.6.2\n client rekey hash sha\n");
     let (_, routers) = import_pair(&server, &member);
-    let (migrate, rollback) = (
-        routers[0].migrate.render(None),
-        routers[0].rollback.render(None),
-    );
+    let (migrate, rollback) = (routers[0].migrate.render(None), routers[0].rollback.render(None));
     // Use the importer to apply the scripts, since it interprets commands as a router does.
     let after = |commands: &str| {
         let text = format!("{member}{commands}");
         let sources =
             [("ks", &server), ("gm", &text)].map(|(name, text)| IosConfigFile { name, text });
-        let commands = import_pair(&server, &text).1[0]
-            .migrate
-            .render(None)
-            .to_string();
+        let commands = import_pair(&server, &text).1[0].migrate.render(None).to_string();
         (load(&cisco_ios::convert(&sources)).members, commands)
     };
-    assert!(
-        migrate.contains(" no client rekey hash sha\n"),
-        "{}",
-        *migrate
-    );
+    assert!(migrate.contains(" no client rekey hash sha\n"), "{}", *migrate);
     assert_ne!(after(&migrate), after(""));
     assert_eq!(after(&format!("{}{}", *migrate, *rollback)), after(""));
 }
@@ -119,10 +100,7 @@ fn a_router_gets_a_key_for_the_address_that_it_registers_from() {
     for (extra_config, expected) in [
         ("", &["10.1.0.1"][..]),
         ("crypto map M local-address Lo0\n", &["10.9.0.1"]),
-        (
-            "crypto gdoi group MINE\n client registration interface Loopback0\n",
-            &["10.9.0.1"],
-        ),
+        ("crypto gdoi group MINE\n client registration interface Loopback0\n", &["10.9.0.1"]),
         (
             "interface Gi0/1\n ip address 10.2.0.1 255.255.255.0\n crypto map M\n",
             &["10.1.0.1", "10.2.0.1"],
@@ -148,12 +126,7 @@ fn peers_with_host_keys_are_routers_unless_they_are_key_servers() {
         "{keys}{}  redundancy\n   peer address ipv4 10.0.0.2\n",
         key_server_config(PERMIT_ALL_SITES)
     );
-    let names = Vec::from_iter(
-        import_pair(&text, MEMBER_CONFIG)
-            .1
-            .into_iter()
-            .map(|it| it.name),
-    );
+    let names = Vec::from_iter(import_pair(&text, MEMBER_CONFIG).1.into_iter().map(|it| it.name));
     assert_eq!(names, ["r", "router-10-2-0-1"]);
 }
 
@@ -166,20 +139,12 @@ fn migration_script_depends_on_existing_configuration() {
     for (extra_config, fragment, expected) in [
         ("", "crypto map M gdoi fail-close\n match address", true),
         ("crypto map M gdoi fail-close\n", " activate\n", true),
-        (
-            "crypto map M gdoi fail-close\n activate\n",
-            " activate\n",
-            false,
-        ),
+        ("crypto map M gdoi fail-close\n activate\n", " activate\n", false),
         ("", numbered, true),
         (policy, "crypto isakmp policy 849\n", true),
         (&strong, "crypto isakmp policy", false),
         ("", "isakmp identity address\n", false),
-        (
-            "crypto isakmp identity dn\n",
-            "isakmp identity address\n",
-            true,
-        ),
+        ("crypto isakmp identity dn\n", "isakmp identity address\n", true),
         (
             "interface Gi0/0\n vrf forwarding WAN\n",
             "vrf WAN\n pre-shared-key address 192.0.2.10 key k\n",
@@ -196,38 +161,20 @@ fn migration_script_depends_on_existing_configuration() {
             &format!("{MEMBER_CONFIG}{extra_config}"),
         );
         let migrate = routers[0].migrate.render(Some("k"));
-        assert_eq!(
-            migrate.contains(fragment),
-            expected,
-            "{extra_config}{}",
-            *migrate
-        );
+        assert_eq!(migrate.contains(fragment), expected, "{extra_config}{}", *migrate);
     }
 }
 
 #[test]
 fn import_fails_instead_of_weakening_protection() {
-    let sites = (0..120).map(|site| {
-        format!(
-            "access-list 101 permit ip 10.{}.0.0 0.0.255.255 any\n",
-            2 * site
-        )
-    });
+    let sites = (0..120)
+        .map(|site| format!("access-list 101 permit ip 10.{}.0.0 0.0.255.255 any\n", 2 * site));
     let server =
         |extra_config: &str| format!("{}{extra_config}", key_server_config(PERMIT_ALL_SITES));
     for (text, fragment) in [
-        (
-            key_server_config(&String::from_iter(sites)),
-            "needs 120 security associations",
-        ),
-        (
-            server("  sa ipsec 2\n   match address ipv4 GONE\n"),
-            "no access list `GONE`",
-        ),
-        (
-            key_server_config("access-list 101 deny ip any any\n"),
-            "encrypts nothing",
-        ),
+        (key_server_config(&String::from_iter(sites)), "needs 120 security associations"),
+        (server("  sa ipsec 2\n   match address ipv4 GONE\n"), "no access list `GONE`"),
+        (key_server_config("access-list 101 deny ip any any\n"), "encrypts nothing"),
         (
             server("  authorization identity BRANCHES\n"),
             "every member with a pre-shared key could join",
@@ -236,36 +183,23 @@ fn import_fails_instead_of_weakening_protection() {
             server("  authorization address ipv4 GONE\n"),
             "every member with a pre-shared key could join",
         ),
-        (
-            server("  address ipv4 192.0.2.11\n"),
-            "is an old key server",
-        ),
+        (server("  address ipv4 192.0.2.11\n"), "is an old key server"),
         (MEMBER_CONFIG.to_owned(), "contains no key server"),
     ] {
         let blockers = import_for_routers(&[("x", &text)], &[]).expect_err(fragment);
         assert!(blockers[0].message.contains(fragment), "{blockers:#?}");
     }
-    let twice = [
-        ("ks", &*server("")),
-        ("a", MEMBER_CONFIG),
-        ("b", MEMBER_CONFIG),
-    ];
+    let twice = [("ks", &*server("")), ("a", MEMBER_CONFIG), ("b", MEMBER_CONFIG)];
     let blockers = import_for_routers(&twice, &[]).expect_err("two routers share an address");
     assert!(blockers[0].message.contains("another router"));
 }
 
 #[test]
 fn identity_authorization_becomes_address_authorization() {
-    let text = format!(
-        "{}  authorization identity BRANCHES\n",
-        key_server_config(PERMIT_ALL_SITES)
-    );
+    let text =
+        format!("{}  authorization identity BRANCHES\n", key_server_config(PERMIT_ALL_SITES));
     let policy = first_group_policy(&assert_valid(&import_pair(&text, MEMBER_CONFIG).0));
-    let addresses = policy
-        .authorization
-        .addresses
-        .iter()
-        .map(ToString::to_string);
+    let addresses = policy.authorization.addresses.iter().map(ToString::to_string);
     assert_eq!(Vec::from_iter(addresses), ["10.1.0.1/32"]);
 }
 
@@ -282,11 +216,7 @@ fn exemption_in_one_group_does_not_bypass_another_group() {
     );
     let (import, routers) = import_pair(&server, &member);
     assert_eq!(assert_valid(&import).members[0].spec.bypass.len(), 1);
-    assert!(has_note(
-        &import,
-        Severity::Lost,
-        "another group encrypts part of this traffic"
-    ));
+    assert!(has_note(&import, Severity::Lost, "another group encrypts part of this traffic"));
     let migrate = routers[0].migrate.render(None);
     let (fail_close, _) = migrate.split_once(" activate").expect("fail-close");
     assert!(fail_close.contains("deny ospf") && !fail_close.contains("deny gre"));

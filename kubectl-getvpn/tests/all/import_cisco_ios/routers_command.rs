@@ -23,13 +23,8 @@ fn router_keys_are_unique_private_and_never_overwritten() {
     let (code, resources, notes) = import(home.path(), "01-key-server-unicast.cfg", flags);
     assert_eq!(code, 0, "{notes}");
     let out = home.path().join("out");
-    let mode = |path: &Path| {
-        fs::metadata(path)
-            .expect("the path exists")
-            .permissions()
-            .mode()
-            & 0o777
-    };
+    let mode =
+        |path: &Path| fs::metadata(path).expect("the path exists").permissions().mode() & 0o777;
     assert_eq!(mode(&out), 0o700);
     let files = fs::read_dir(&out).expect("a directory");
     let modes = files.map(|file| mode(&file.expect("a file").path()));
@@ -63,15 +58,9 @@ fn wrong_flags_and_files_write_nothing() {
         ("--keep-routers out", "--key-server"),
         ("--key-server 192.0.2.10", "--keep-routers"),
         ("--router 10.1.0.1", "--keep-routers"),
-        (
-            "--keep-routers out --key-server 0.0.0.0",
-            "not a unicast address",
-        ),
+        ("--keep-routers out --key-server 0.0.0.0", "not a unicast address"),
         ("--keep-routers out --key-server 10.0.6.2", "old key server"),
-        (
-            "--keep-routers out --key-server 192.0.2.10 --router 192.0.2.10",
-            "specified twice",
-        ),
+        ("--keep-routers out --key-server 192.0.2.10 --router 192.0.2.10", "specified twice"),
     ] {
         let (code, resources, error) = import(home.path(), "01-key-server-unicast.cfg", flags);
         assert_eq!((code, resources.as_str()), (2, ""), "{flags}");

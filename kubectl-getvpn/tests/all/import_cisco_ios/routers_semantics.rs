@@ -58,10 +58,7 @@ fn parse_acl_entry(line: &str) -> Rule {
 /// Returns the action of the first entry that matches `packet` in the script's ACL named `list`.
 fn acl_action(commands: &str, list: &str, packet: &Rule) -> Option<Action> {
     let (_, rest) = commands.split_once(&format!("ip access-list extended {list}\n"))?;
-    let mut entries = rest
-        .lines()
-        .take_while(|line| *line != " exit")
-        .map(parse_acl_entry);
+    let mut entries = rest.lines().take_while(|line| *line != " exit").map(parse_acl_entry);
     Some(entries.find(|entry| rule_covers(entry, packet))?.action)
 }
 
@@ -72,9 +69,7 @@ fn outbound_rule(bypass: &Flow) -> Rule {
         name: String::new(),
         action: Action::Deny,
         protocol: flow::protocol_number(bypass.protocol, bypass.protocol_number),
-        source: entry
-            .source
-            .expect("source is set, or the flow would also match IPv6"),
+        source: entry.source.expect("source is set, or the flow would also match IPv6"),
         destination: entry.destination.expect("destination is set"),
         source_ports: flow::parse_port_ranges(&bypass.source_ports).expect("ports"),
         destination_ports: flow::parse_port_ranges(&bypass.destination_ports).expect("ports"),
@@ -137,15 +132,10 @@ fn deny_is_not_moved_ahead_of_overlapping_permit() {
     };
     assert_eq!([local(6, 22), local(17, 53)], [None, Some(Action::Deny)]);
     assert_eq!(assert_valid(&import).members[0].spec.bypass.len(), 1);
-    for (line, fragment) in [
-        (2, "is omitted"),
-        (3, "no entry for the reverse direction"),
-        (5, "not needed"),
-    ] {
+    for (line, fragment) in
+        [(2, "is omitted"), (3, "no entry for the reverse direction"), (5, "not needed")]
+    {
         let mut notes = import.notes.iter();
-        assert!(
-            notes.any(|it| it.line == line && it.message.contains(fragment)),
-            "{line}"
-        );
+        assert!(notes.any(|it| it.line == line && it.message.contains(fragment)), "{line}");
     }
 }

@@ -27,11 +27,7 @@ pub(super) fn packet(
     let host = |bytes: [u8; 4]| Ipv4Net::from(Ipv4Addr::from(bytes)).into();
     let with_ports = matches!(protocol, 6 | 17);
     let range = |port: u16| {
-        if with_ports {
-            vec![(port, port)]
-        } else {
-            Vec::new()
-        }
+        if with_ports { vec![(port, port)] } else { Vec::new() }
     };
     Rule {
         name: String::new(),
@@ -55,10 +51,7 @@ pub(super) fn is_permitted(entries: &[Entry], packet: &Rule) -> bool {
         u64::from(u32::from(host)) >> shift == u64::from(net) >> shift
     };
     let is_match = |entry: &&Entry| {
-        let port = packet
-            .destination_ports
-            .first()
-            .map_or(0, |(port, _)| *port);
+        let port = packet.destination_ports.first().map_or(0, |(port, _)| *port);
         let protocol = [None, Some(6), Some(17), Some(89)][entry.protocol];
         protocol.is_none_or(|number| packet.protocol == Some(number))
             && within(entry.source, &packet.source)
@@ -73,10 +66,7 @@ pub(super) fn is_permitted(entries: &[Entry], packet: &Rule) -> bool {
                     (_, it) => (it..=it + 5).contains(&port),
                 })
     };
-    entries
-        .iter()
-        .find(is_match)
-        .is_some_and(|entry| entry.permit)
+    entries.iter().find(is_match).is_some_and(|entry| entry.permit)
 }
 
 #[derive(Clone, Debug)]
@@ -96,11 +86,7 @@ impl Entry {
             32 => format!("host {}", Ipv4Addr::from(net)),
             _ => {
                 let wildcard = u32::MAX >> length;
-                format!(
-                    "{} {}",
-                    Ipv4Addr::from(net & !wildcard),
-                    Ipv4Addr::from(wildcard)
-                )
+                format!("{} {}", Ipv4Addr::from(net & !wildcard), Ipv4Addr::from(wildcard))
             }
         };
         let (operator, port) = self.port;
@@ -121,27 +107,18 @@ impl Entry {
 
 pub(super) fn arbitrary_entry() -> impl Strategy<Value = Entry> {
     let end = || {
-        (
-            0_u8..4,
-            0_u8..4,
-            prop::sample::select(vec![0_u8, 8, 16, 24, 30, 32]),
-        )
+        (0_u8..4, 0_u8..4, prop::sample::select(vec![0_u8, 8, 16, 24, 30, 32]))
             .prop_map(|(second, last, length)| (u32::from_be_bytes([10, second, 0, last]), length))
     };
-    (
-        any::<bool>(),
-        0_usize..4,
-        end(),
-        end(),
-        (0_usize..6, 1_u16..12),
-    )
-        .prop_map(|(permit, protocol, source, destination, port)| Entry {
+    (any::<bool>(), 0_usize..4, end(), end(), (0_usize..6, 1_u16..12)).prop_map(
+        |(permit, protocol, source, destination, port)| Entry {
             permit,
             protocol,
             source,
             destination,
             port,
-        })
+        },
+    )
 }
 
 proptest! {
@@ -191,11 +168,7 @@ fn any_number_of_denies_stays_ahead_of_the_permit() {
         let policy = first_group_policy(&manifests);
         for host in 0..=pairs {
             let packet = packet(1, [10, 1, 0, host], (0, 0), [10, 9, 9, 9]);
-            assert_eq!(
-                encrypts(&policy, &packet),
-                host == pairs,
-                "{pairs} pairs, host {host}"
-            );
+            assert_eq!(encrypts(&policy, &packet), host == pairs, "{pairs} pairs, host {host}");
         }
     }
 }
@@ -214,28 +187,17 @@ fn long_acl_is_aggregated_or_reports_omitted_lines() {
     };
     let (import, manifests) = import_and_validate(&key_server_config(&list(1)));
     let policy = first_group_policy(&manifests);
-    assert!((0..120).all(|site| encrypts(
-        &policy,
-        &packet(1, [10, site, 0, 1], (0, 0), [10, 200, 0, 1])
-    )));
-    assert!(!encrypts(
-        &policy,
-        &packet(1, [10, 120, 0, 1], (0, 0), [10, 200, 0, 1])
-    ));
     assert!(
-        import
-            .notes
-            .iter()
-            .all(|note| !note.message.contains("are omitted, and"))
+        (0..120)
+            .all(|site| encrypts(&policy, &packet(1, [10, site, 0, 1], (0, 0), [10, 200, 0, 1])))
     );
+    assert!(!encrypts(&policy, &packet(1, [10, 120, 0, 1], (0, 0), [10, 200, 0, 1])));
+    assert!(import.notes.iter().all(|note| !note.message.contains("are omitted, and")));
     // Non-adjacent site prefixes cannot be aggregated.
     let (import, _) = import_and_validate(&key_server_config(&list(2)));
     let missing = "20 access list lines of `sa ipsec 1`, from line 101 on, are omitted";
     assert!(
-        import
-            .notes
-            .iter()
-            .any(|note| note.message.starts_with(missing)),
+        import.notes.iter().any(|note| note.message.starts_with(missing)),
         "{:#?}",
         import.notes
     );
@@ -244,39 +206,16 @@ fn long_acl_is_aggregated_or_reports_omitted_lines() {
 #[test]
 fn unparsable_permit_is_widened_with_a_note() {
     for (entry, source, destination) in [
-        (
-            "permit ip 10.1.0.0 0.0.255.255 10.2.0.0",
-            [10, 1, 0, 1],
-            [10, 2, 7, 7],
-        ),
-        (
-            "permit tcp 10.1.0.0 0.0.255.255 any eq nosuchport",
-            [10, 1, 0, 1],
-            [10, 2, 7, 7],
-        ),
-        (
-            "permit ip object-group MISSING any",
-            [10, 1, 0, 1],
-            [10, 2, 7, 7],
-        ),
-        (
-            "permit ip 10.0.5.0 0.255.0.255 any",
-            [10, 77, 5, 1],
-            [10, 2, 7, 7],
-        ),
-        (
-            "permit frob 10.1.0.0 0.0.255.255 any",
-            [10, 1, 0, 1],
-            [10, 2, 7, 7],
-        ),
+        ("permit ip 10.1.0.0 0.0.255.255 10.2.0.0", [10, 1, 0, 1], [10, 2, 7, 7]),
+        ("permit tcp 10.1.0.0 0.0.255.255 any eq nosuchport", [10, 1, 0, 1], [10, 2, 7, 7]),
+        ("permit ip object-group MISSING any", [10, 1, 0, 1], [10, 2, 7, 7]),
+        ("permit ip 10.0.5.0 0.255.0.255 any", [10, 77, 5, 1], [10, 2, 7, 7]),
+        ("permit frob 10.1.0.0 0.0.255.255 any", [10, 1, 0, 1], [10, 2, 7, 7]),
     ] {
         let (import, manifests) =
             import_and_validate(&key_server_config(&format!("access-list 101 {entry}\n")));
         assert!(
-            encrypts(
-                &first_group_policy(&manifests),
-                &packet(6, source, (9, 9), destination)
-            ),
+            encrypts(&first_group_policy(&manifests), &packet(6, source, (9, 9), destination)),
             "{entry}"
         );
         assert!(
@@ -314,18 +253,14 @@ fn object_groups_expand_to_networks_and_services() {
 #[test]
 fn permit_with_unknown_object_groups_keeps_its_ip_version() {
     let list = "ipv6 access-list SIX\n permit ipv6 object-group FROM object-group TO\n";
-    let text = key_server_config(list)
-        .replace("group G", "group ipv6 G")
-        .replace("ipv4 101", "ipv6 SIX");
+    let text =
+        key_server_config(list).replace("group G", "group ipv6 G").replace("ipv4 101", "ipv6 SIX");
     let packet = Rule {
         source: "2001:db8::1/128".parse().expect("a host"),
         destination: "2001:db8::2/128".parse().expect("a host"),
         ..packet(6, [0; 4], (9, 9), [0; 4])
     };
-    assert!(encrypts(
-        &first_group_policy(&import_and_validate(&text).1),
-        &packet
-    ));
+    assert!(encrypts(&first_group_policy(&import_and_validate(&text).1), &packet));
 }
 
 #[test]
@@ -333,11 +268,8 @@ fn shared_nested_object_group_is_expanded_once() {
     // There are 30^6 reference paths to the innermost host.
     let mut text = String::new();
     for (level, index) in (0..7).flat_map(|level| (0..30).map(move |index| (level, index))) {
-        writeln!(
-            text,
-            "object-group network G{level}-{index}\n host 10.7.7.{level}"
-        )
-        .expect("writing to a String succeeds");
+        writeln!(text, "object-group network G{level}-{index}\n host 10.7.7.{level}")
+            .expect("writing to a String succeeds");
         for inner in (0..30).filter(|_| level < 6) {
             writeln!(text, " group-object G{}-{inner}", level + 1)
                 .expect("writing to a String succeeds");
@@ -359,21 +291,14 @@ fn gikev2_profile_determines_member_authentication() {
     ] {
         // Give the ISAKMP policy, which applies between key servers, the opposite authentication
         // method.
-        let isakmp = if remote == "rsa-sig" {
-            "pre-share"
-        } else {
-            "rsa-sig"
-        };
+        let isakmp = if remote == "rsa-sig" { "pre-share" } else { "rsa-sig" };
         let text = format!(
             "crypto isakmp policy 5\n authentication {isakmp}\ncrypto ikev2 profile MEMBERS\n authentication remote {remote}\n{}",
             key_server_config("access-list 101 permit ip any any\n")
                 .replace("  sa ipsec", "  gikev2 MEMBERS\n  sa ipsec")
         );
         let (_, manifests) = import_and_validate(&text);
-        assert_eq!(
-            manifests.groups[0].spec.authentication.mode, mode,
-            "{remote}"
-        );
+        assert_eq!(manifests.groups[0].spec.authentication.mode, mode, "{remote}");
     }
 }
 
@@ -397,10 +322,7 @@ fn finds_interface_crypto_map_after_unrelated_commands() {
         int gi0/0\nencapsulation dot1Q 12\nservice-policy output SHAPE\nip nat outside\nmpls ip\ncrypto map M\nrouter ospf 1\n";
     let (_, manifests) = import_and_validate(text);
     let member = &manifests.members[0].spec;
-    assert_eq!(
-        (member.bypass.len(), member.failure_mode),
-        (1, FailureMode::FailClosed)
-    );
+    assert_eq!((member.bypass.len(), member.failure_mode), (1, FailureMode::FailClosed));
 }
 
 #[test]

@@ -15,12 +15,7 @@ pub(crate) const CASES: [&[&str]; 16] = [
     &["01-key-server-unicast.cfg"],
     &["02-key-server-multicast.cfg"],
     &["01-key-server-unicast.cfg", "03-member-fail-close.cfg"],
-    &[
-        "04-group-a.cfg",
-        "04-group-b.cfg",
-        "04-group-member-1.cfg",
-        "04-group-member-2.cfg",
-    ],
+    &["04-group-a.cfg", "04-group-b.cfg", "04-group-member-1.cfg", "04-group-member-2.cfg"],
     &["05-gikev2-ipv6.cfg"],
     &["06-two-groups.cfg"],
     &["07-object-groups.cfg"],
@@ -47,11 +42,8 @@ pub(crate) fn read_sample(name: &str) -> String {
 /// Imports the named sample configurations together.
 pub(crate) fn import(names: &[&str]) -> ImportOutput {
     let texts: Vec<String> = names.iter().map(|name| read_sample(name)).collect();
-    let sources: Vec<IosConfigFile<'_>> = names
-        .iter()
-        .zip(&texts)
-        .map(|(name, text)| IosConfigFile { name, text })
-        .collect();
+    let sources: Vec<IosConfigFile<'_>> =
+        names.iter().zip(&texts).map(|(name, text)| IosConfigFile { name, text }).collect();
     cisco_ios::convert(&sources)
 }
 
@@ -61,9 +53,7 @@ pub(crate) fn import_for_routers(
     files: &[(&str, &str)],
     routers: &[&str],
 ) -> Result<(ImportOutput, Vec<Router>), Vec<ImportNote>> {
-    let sources = files
-        .iter()
-        .map(|(name, text)| IosConfigFile { name, text });
+    let sources = files.iter().map(|(name, text)| IosConfigFile { name, text });
     let parsed = |all: &[&str]| all.iter().map(|it| it.parse().expect("IPv4")).collect();
     let addresses = MigrationAddresses {
         key_servers: parsed(&["192.0.2.10", "192.0.2.11"]),
@@ -83,9 +73,7 @@ pub(crate) fn import_and_validate(text: &str) -> (ImportOutput, Manifests) {
 pub(crate) fn encrypts(policy: &GroupPolicy, packet: &Rule) -> bool {
     let mut associations: Vec<_> = policy.security_associations.iter().collect();
     associations.sort_by_key(|association| association.order);
-    let mut rules = associations
-        .iter()
-        .flat_map(|association| &association.rules);
+    let mut rules = associations.iter().flat_map(|association| &association.rules);
     let first =
         rules.find(|rule| operator_core::resources::rule_expansion::rule_covers(rule, packet));
     first.is_some_and(|rule| rule.action == Action::Permit)
@@ -125,16 +113,9 @@ pub(crate) fn assert_valid(import: &ImportOutput) -> Manifests {
         })
         .map(ToString::to_string)
         .collect();
-    assert!(
-        rejections.is_empty(),
-        "{rejections:#?}\n{}",
-        import.to_yaml()
-    );
+    assert!(rejections.is_empty(), "{rejections:#?}\n{}", import.to_yaml());
     for result in &validation.groups {
-        let validated = result
-            .outcome
-            .as_ref()
-            .expect("rejections were checked above");
+        let validated = result.outcome.as_ref().expect("rejections were checked above");
         policy::build(validated).unwrap_or_else(|error| panic!("{error}\n{}", import.to_yaml()));
     }
     manifests
@@ -154,11 +135,8 @@ pub(crate) fn has_line_note(
             return false;
         }
         let text = read_sample(&note.source);
-        let source_line = note
-            .line
-            .checked_sub(1)
-            .and_then(|index| text.lines().nth(index))
-            .unwrap_or_default();
+        let source_line =
+            note.line.checked_sub(1).and_then(|index| text.lines().nth(index)).unwrap_or_default();
         source_line.trim().starts_with(line)
             && note.severity == severity
             && note.message.contains(fragment)

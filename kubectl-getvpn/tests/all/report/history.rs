@@ -20,9 +20,8 @@ impl Prometheus {
         std::fs::write(directory.path().join("samples"), samples).expect("written");
         std::fs::write(directory.path().join("prometheus.yml"), "").expect("written");
         let import = "tsdb create-blocks-from --max-block-duration=200h openmetrics samples data";
-        let imported = (Command::new("promtool").args(import.split(' ')))
-            .current_dir(&directory)
-            .output();
+        let imported =
+            (Command::new("promtool").args(import.split(' '))).current_dir(&directory).output();
         assert!(imported.expect("promtool").status.success());
         let listener = std::net::TcpListener::bind("127.0.0.1:0").expect("a port");
         let address = listener.local_addr().expect("bound");
@@ -37,11 +36,7 @@ impl Prometheus {
         let mut log = BufReader::new(process.stderr.take().expect("a pipe")).lines();
         assert!(log.any(|line| line.expect("a line").contains("ready to receive")));
         std::thread::spawn(|| log.count());
-        Self {
-            process,
-            url: format!("http://{address}/"),
-            _directory: directory,
-        }
+        Self { process, url: format!("http://{address}/"), _directory: directory }
     }
 }
 
@@ -56,18 +51,12 @@ impl Drop for Prometheus {
 fn build_samples() -> String {
     let now = runtime::clock::since_epoch().as_secs().cast_signed();
     let mut text = String::new();
-    for (pod, verdict, from, to) in [
-        ("a", "yes", 50, 30),
-        ("b", "yes", 26, 10),
-        ("b", "no", 10, 9),
-        ("b", "yes", 9, 0),
-    ] {
+    for (pod, verdict, from, to) in
+        [("a", "yes", 50, 30), ("b", "yes", 26, 10), ("b", "no", 10, 9), ("b", "yes", 9, 0)]
+    {
         let labels = format!(r#"pod="{pod}",verdict="{verdict}",workload_namespace="shop""#);
         for time in (now - from * HOUR..=now - to * HOUR).step_by(60) {
-            let _ = writeln!(
-                text,
-                "getvpn_operator_encryption_verdict{{{labels}}} 1 {time}"
-            );
+            let _ = writeln!(text, "getvpn_operator_encryption_verdict{{{labels}}} 1 {time}");
         }
     }
     text + "# EOF\n"
@@ -80,53 +69,31 @@ fn history_has_each_verdict_and_shows_gaps() {
     let server = serve(shop());
     let only_shop = serve(shop().split_off(1));
     let report = |server: &ApiServer, more: &[&str]| {
-        run(
-            server,
-            &[&["report", "--prometheus", &prometheus.url], more].concat(),
-        )
+        run(server, &[&["report", "--prometheus", &prometheus.url], more].concat())
     };
     let (_, output, errors) = report(&server, &["--since=90d", "-ojson"]);
     let history = serde_json::from_str::<Value>(&output).expect(&errors)["history"].take();
     let periods = |index: usize| {
         let periods = history["namespaces"][index]["periods"].as_array();
-        Value::from_iter(
-            periods
-                .expect("a list")
-                .iter()
-                .map(|period| period["state"].clone()),
-        )
+        Value::from_iter(periods.expect("a list").iter().map(|period| period["state"].clone()))
     };
     assert_eq!(periods(0), json!(["gap"]));
     assert_eq!(periods(1), json!(["gap", "yes", "gap", "yes", "no", "yes"]));
     for (state, hours) in [("yes", 45), ("no", 1), ("gap", 90 * 24 - 46)] {
         let seconds = history["namespaces"][1]["seconds"][state].as_i64();
-        assert!(
-            (seconds.expect("a number") - hours * HOUR).abs() <= 300,
-            "{history}"
-        );
+        assert!((seconds.expect("a number") - hours * HOUR).abs() <= 300, "{history}");
     }
 
     for (arguments, code, expected) in [
         ("-nshop --since=8h", 0, "was always yes"),
         ("-nshop --since=12h", 3, "was no at times"),
         ("-A --since=8h", 3, "the record is incomplete"),
-        (
-            "-nshop --since=8h --prometheus-label=pod=a",
-            3,
-            "has no verdict",
-        ),
+        ("-nshop --since=8h --prometheus-label=pod=a", 3, "has no verdict"),
     ] {
         let arguments = Vec::from_iter(arguments.split(' ').chain(["--check=members"]));
-        let server = if arguments[0] == "-A" {
-            &server
-        } else {
-            &only_shop
-        };
+        let server = if arguments[0] == "-A" { &server } else { &only_shop };
         let (actual, output, errors) = report(server, &arguments);
-        assert!(
-            actual == code && output.contains(expected),
-            "{output}{errors}"
-        );
+        assert!(actual == code && output.contains(expected), "{output}{errors}");
     }
     let page = concat!(env!("CARGO_TARGET_TMPDIR"), "/history.html");
     assert_eq!(report(&server, &["--since=3d", "-o", page]).0, 0);
@@ -143,11 +110,7 @@ fn bad_arguments_and_other_servers_are_refused() {
         (["--since=3M", &other], 2, "such as 30m"),
         (["--since=2y", &other], 2, "at most 400d"),
         (["--since=1h", "--check"], 2, "--prometheus"),
-        (
-            ["--since=1h", "--prometheus=prometheus:9090"],
-            2,
-            "must be a URL",
-        ),
+        (["--since=1h", "--prometheus=prometheus:9090"], 2, "must be a URL"),
         (["--since=1h", &other], 1, "not that of its API"),
     ] {
         let (actual, _, errors) = run(&server, &[&["report"], &arguments[..]].concat());

@@ -31,13 +31,8 @@ impl Browser {
             .spawn()
             .expect("sh");
         let output = BufReader::new(process.stdout.take().expect("a pipe"));
-        let mut browser = Self {
-            process,
-            output,
-            session: None,
-            events: Vec::new(),
-            _profile: profile,
-        };
+        let mut browser =
+            Self { process, output, session: None, events: Vec::new(), _profile: profile };
         let target = browser.call("Target.createTarget", &json!({ "url": "about:blank" }));
         browser.session = Some(
             browser.call(
@@ -102,13 +97,7 @@ fn serve_workloads(namespaces: u64, workloads: u64) -> ApiServer {
         edges.push(call(1, space / 4, 0, "Encrypted"));
         if space == 0 {
             edges.extend([
-                edge(
-                    "service-0",
-                    "Inbound",
-                    &format!("tools/{MARKUP}"),
-                    "Outsider",
-                    4000,
-                ),
+                edge("service-0", "Inbound", &format!("tools/{MARKUP}"), "Outsider", 4000),
                 call(0, 0, 1, "Exception"),
                 call(2, 0, 1, "NetworkPolicy"),
             ]);
@@ -123,27 +112,16 @@ fn serve_workloads(namespaces: u64, workloads: u64) -> ApiServer {
 fn report_loads_nothing_keeps_names_as_text_and_stays_readable() {
     let mut browser = Browser::start();
     for (namespaces, workloads) in [(1, 4), (20, 10), (1, 200)] {
-        let path = format!(
-            "{}/report-{namespaces}x{workloads}.html",
-            env!("CARGO_TARGET_TMPDIR")
-        );
-        let (code, _, errors) = run(
-            &serve_workloads(namespaces, workloads),
-            &["report", "-o", &path],
-        );
+        let path = format!("{}/report-{namespaces}x{workloads}.html", env!("CARGO_TARGET_TMPDIR"));
+        let (code, _, errors) =
+            run(&serve_workloads(namespaces, workloads), &["report", "-o", &path]);
         assert_eq!(code, 0, "{errors}");
         browser.events.clear();
         browser.call("Page.navigate", &json!({ "url": format!("file://{path}") }));
         browser.evaluate("new Promise(done => document.readyState == 'complete' ? done() : onload = () => done())");
-        for (method, extension) in [
-            ("Page.captureScreenshot", "png"),
-            ("Page.printToPDF", "pdf"),
-        ] {
-            let bytes = BASE64_STANDARD.decode(
-                browser.call(method, &json!({}))["data"]
-                    .as_str()
-                    .expect("data"),
-            );
+        for (method, extension) in [("Page.captureScreenshot", "png"), ("Page.printToPDF", "pdf")] {
+            let bytes = BASE64_STANDARD
+                .decode(browser.call(method, &json!({}))["data"].as_str().expect("data"));
             std::fs::write(format!("{path}.{extension}"), bytes.expect("base64")).expect("written");
         }
         let found = browser.evaluate(&format!(
@@ -162,18 +140,8 @@ fn report_loads_nothing_keeps_names_as_text_and_stays_readable() {
             json!({ "names": [true, true], "injected": 0, "overlapping": 0, "tiny": 0, "scrolls": false }),
             "{path}"
         );
-        let counts = [
-            "Network.requestWillBeSent",
-            "Log.entryAdded",
-            "Runtime.exceptionThrown",
-        ]
-        .map(|method| {
-            browser
-                .events
-                .iter()
-                .filter(|it| it["method"] == method)
-                .count()
-        });
+        let counts = ["Network.requestWillBeSent", "Log.entryAdded", "Runtime.exceptionThrown"]
+            .map(|method| browser.events.iter().filter(|it| it["method"] == method).count());
         assert_eq!(counts, [1, 0, 0], "{:?}", browser.events);
     }
 }
@@ -184,17 +152,10 @@ fn names_stay_text_in_dot() {
     let path = concat!(env!("CARGO_TARGET_TMPDIR"), "/edges.dot");
     std::fs::write(path, run(&serve_workloads(1, 4), &["edges", "-odot"]).1).expect("written");
     let graph: Value = serde_json::from_slice(
-        &Command::new("dot")
-            .args(["-Tjson", path])
-            .output()
-            .expect("dot")
-            .stdout,
+        &Command::new("dot").args(["-Tjson", path]).output().expect("dot").stdout,
     )
     .expect("JSON");
-    assert_eq!(
-        graph["objects"][4]["_ldraw_"][2]["text"],
-        format!("tools/{MARKUP}")
-    );
+    assert_eq!(graph["objects"][4]["_ldraw_"][2]["text"], format!("tools/{MARKUP}"));
 }
 
 #[test]

@@ -42,10 +42,7 @@ pub fn plan_companions(
         let mut pods = view.identities(Selection::Namespace(namespace)).into_iter();
         pods.any(|pod| pod.is_member_pod() && !pod.is_finished)
     };
-    match members
-        .iter()
-        .find(|member| is_created_by_namespace_protection(&member.metadata))
-    {
+    match members.iter().find(|member| is_created_by_namespace_protection(&member.metadata)) {
         // The network cannot see inside ESP, so allow it only where members enforce the policies.
         Some(member) if is_enforcing(view, member) => {
             // Without its group, the member's peers are unknown. The companions stay as they are.
@@ -55,11 +52,9 @@ pub fn plan_companions(
             for companion in (policies.iter())
                 .filter_map(|policy| build_vpn_traffic_policy_with_owner_ref(policy, &options))
             {
-                let existing = policies
-                    .iter()
-                    .find(|policy| policy.metadata.name == companion.metadata.name);
-                plan.desired
-                    .push((companion, existing.map(|policy| policy.metadata.clone())));
+                let existing =
+                    policies.iter().find(|policy| policy.metadata.name == companion.metadata.name);
+                plan.desired.push((companion, existing.map(|policy| policy.metadata.clone())));
             }
         }
         // A pod keeps encrypting and enforcing after its GroupMember is deleted.
@@ -86,33 +81,21 @@ fn build_options(
     protecting: &GroupMember,
     members: &[&GroupMember],
 ) -> Option<VpnTrafficPolicyOptions> {
-    let catalog = view
-        .settings(protecting.metadata.namespace.as_ref()?)
-        .catalog();
+    let catalog = view.settings(protecting.metadata.namespace.as_ref()?).catalog();
     catalog.find_referenced_group(protecting)?;
     let accepted = Vec::from_iter(
         (members.iter().copied()).filter(|member| catalog.find_referenced_group(member).is_some()),
     );
-    let homes = BTreeSet::from_iter(
-        accepted
-            .iter()
-            .map(|member| GroupKey::from_member(member).namespace),
-    );
+    let homes =
+        BTreeSet::from_iter(accepted.iter().map(|member| GroupKey::from_member(member).namespace));
     let homes = || homes.iter().map(|name| view.settings(name).resources());
     let mut options = VpnTrafficPolicyOptions::new(
         operator,
         &accepted,
         &Vec::from_iter(homes().flat_map(|home| &home.groups).map(AsRef::as_ref)),
-        &Vec::from_iter(
-            homes()
-                .flat_map(|home| &home.associations)
-                .map(AsRef::as_ref),
-        ),
+        &Vec::from_iter(homes().flat_map(|home| &home.associations).map(AsRef::as_ref)),
     );
-    options.add_hosts(
-        &accepted,
-        homes().flat_map(|home| &home.members).map(AsRef::as_ref),
-    );
+    options.add_hosts(&accepted, homes().flat_map(|home| &home.members).map(AsRef::as_ref));
     // A pod enforces the policies if any of its GroupMembers says so.
     if !(protecting.spec.pod_selector.as_ref()).is_some_and(PodSelector::is_empty) {
         let ignoring = members.iter().filter(|member| !is_enforcing(view, member));

@@ -124,9 +124,7 @@ pub fn build_for_pod(
     for membership in resolved.iter_mut().filter(|_| caller.supports_links) {
         membership.links.extend(link::list_active(membership.group));
     }
-    let links = joined
-        .iter()
-        .flat_map(|(_, group)| link::list_active(group));
+    let links = joined.iter().flat_map(|(_, group)| link::list_active(group));
     let links = Vec::from_iter(links.cloned());
     let members = Vec::from_iter(resolved.iter().map(|membership| &*membership.member));
 
@@ -158,22 +156,15 @@ pub fn build_for_pod(
         let has_hosts = || {
             !networks.is_empty()
                 || !links.is_empty()
-                || keys
-                    .iter()
-                    .any(|key| !groups::list_hosts(view, *key).is_empty())
+                || keys.iter().any(|key| !groups::list_hosts(view, *key).is_empty())
         };
         let mut policies = network_policies::resolve_policies(view, workload, &keys, has_hosts)?
             .unwrap_or_else(|error| {
                 policies_too_large = Some(error);
-                NetworkPolicies {
-                    ingress: Some(Vec::new()),
-                    egress: Some(Vec::new()),
-                }
+                NetworkPolicies { ingress: Some(Vec::new()), egress: Some(Vec::new()) }
             });
         if !(caller.supports_pair_keys
-            && keys
-                .iter()
-                .any(|key| groups::requests_pair_keys(view, *key)))
+            && keys.iter().any(|key| groups::requests_pair_keys(view, *key)))
         {
             policies.rules_mut().for_each(|rule| rule.owners.clear());
         }
@@ -187,11 +178,7 @@ pub fn build_for_pod(
     let left_to_node =
         dnat_exempt_addresses(&members, settings.catalog().associations(), &environment);
     let translated = build_pod_dnat_table(&services, &location, &left_to_node);
-    let identity = PodIdentity {
-        name: &workload.name,
-        namespace,
-        addresses: &workload.addresses,
-    };
+    let identity = PodIdentity { name: &workload.name, namespace, addresses: &workload.addresses };
     let mut response =
         build_pod_config(identity, &resolved, &environment, &translated).map_err(NotReady::new)?;
     let groups = Vec::from_iter(joined.iter().map(|(_, group)| SubscribedGroup {
@@ -206,11 +193,8 @@ pub fn build_for_pod(
             zone: location.zone,
             left_to_node,
             addresses: workload.addresses.clone(),
-            is_migrating: (members.iter()).any(|member| {
-                member
-                    .migration()
-                    .is_some_and(|status| status.from.is_some())
-            }),
+            is_migrating: (members.iter())
+                .any(|member| member.migration().is_some_and(|status| status.from.is_some())),
             denies_outsiders: members.iter().any(|member| denies_non_members(member)),
             host: None,
             announcements: (joined.iter())
@@ -250,21 +234,14 @@ fn select_groups<'a>(
     let admissions = settings.admissions(namespace);
     let members = admissions.configuring_members(pod);
     if members.is_empty() {
-        let problem = catalog
-            .members
-            .members_for_pod(caller.pod.pod_labels())
-            .err();
+        let problem = catalog.members.members_for_pod(caller.pod.pod_labels()).err();
         let none = || "no GroupMember in the namespace selects this pod".to_owned();
-        return Err(ConfigurationError::NotSelected(
-            problem.unwrap_or_else(none),
-        ));
+        return Err(ConfigurationError::NotSelected(problem.unwrap_or_else(none)));
     }
     let joined = resolve_memberships(pod, &members, catalog);
     let is_joined = |id: &u32| {
-        let mut groups = joined
-            .members
-            .iter()
-            .filter_map(|member| catalog.find_referenced_group(member));
+        let mut groups =
+            joined.members.iter().filter_map(|member| catalog.find_referenced_group(member));
         groups.any(|group| u32::try_from(group.spec.group_id) == Ok(*id))
     };
     if let Some(member) = joined.skipped.first()
@@ -308,9 +285,7 @@ fn list_services(
     namespace: &str,
     groups: &[GroupKey<'_>],
 ) -> Vec<DnatCandidateService> {
-    let others = groups
-        .iter()
-        .flat_map(|key| groups::list_namespaces(view, *key));
+    let others = groups.iter().flat_map(|key| groups::list_namespaces(view, *key));
     let mut services = Vec::new();
     for name in BTreeSet::from_iter(others.chain([namespace.to_owned()])) {
         let found = list_dnat_candidates(view, &name);

@@ -106,9 +106,9 @@ fn find_sender<'a>(
         Subscriber::Agent { node } => (&counted.counts.pod, Some(node), Selection::Node(node)),
     };
     let known = ledgers.find_sender(uid);
-    let mut current = view.identities(known.map_or(candidates, |known| {
-        Selection::Name(&known.namespace, &known.name)
-    }));
+    let mut current = view.identities(
+        known.map_or(candidates, |known| Selection::Name(&known.namespace, &known.name)),
+    );
     if let Subscriber::Sidecar { namespace, .. } = &counted.subscriber {
         current.extend(view.hosts(namespace).map(|(_, host)| &host.identity));
     }

@@ -65,10 +65,7 @@ impl Feeds {
             elected_at: now.instant,
             topics: BTreeMap::new(),
             streams: BTreeMap::new(),
-            cluster: ClusterState {
-                elected_at: now.seconds(),
-                ..ClusterState::default()
-            },
+            cluster: ClusterState { elected_at: now.seconds(), ..ClusterState::default() },
             sources: NamespaceSources::default(),
             reads: Reads::default(),
             needs_publish: false,
@@ -86,10 +83,7 @@ impl Feeds {
     pub fn has_released(&self, uid: &str, now: Instant) -> bool {
         // Members must reconnect to a new leader before it can announce that a pod leaves.
         now >= self.elected_at + crate::feed::POD_START_DELAY_AFTER_ELECTION
-            && self
-                .topics
-                .values()
-                .all(|topic| topic.has_released(uid, now))
+            && self.topics.values().all(|topic| topic.has_released(uid, now))
     }
 
     pub fn subscribe(
@@ -107,16 +101,9 @@ impl Feeds {
         topic.subscribe(id, subscriber);
         // Until the first one, the subscriber would not notice that this leader hangs.
         if has_fast_heartbeats {
-            self.outputs
-                .push(Output::Send(id, encode(&None::<Response>)));
+            self.outputs.push(Output::Send(id, encode(&None::<Response>)));
         }
-        self.streams.insert(
-            id,
-            Stream {
-                group,
-                has_fast_heartbeats,
-            },
-        );
+        self.streams.insert(id, Stream { group, has_fast_heartbeats });
     }
 
     pub fn unsubscribe(&mut self, id: u64) {
@@ -159,26 +146,16 @@ impl Feeds {
         for topic in self.topics.values_mut() {
             let warnings = topic.take_key_warnings().into_iter();
             outputs.extend(warnings.map(|(member, warning)| Output::KeyWarning(member, warning)));
+            outputs
+                .extend(topic.take_pods_with_changed_flows().into_iter().map(Output::FlowsChanged));
             outputs.extend(
-                topic
-                    .take_pods_with_changed_flows()
-                    .into_iter()
-                    .map(Output::FlowsChanged),
-            );
-            outputs.extend(
-                topic
-                    .poll(now.instant)
-                    .into_iter()
-                    .map(|(id, line)| Output::Send(id, line)),
+                topic.poll(now.instant).into_iter().map(|(id, line)| Output::Send(id, line)),
             );
         }
         if now.instant >= self.next_fast_heartbeat {
             self.next_fast_heartbeat = now.instant + FAST_HEARTBEAT_INTERVAL;
             let heartbeat = encode(&None::<Response>);
-            let streams = self
-                .streams
-                .iter()
-                .filter(|(_, stream)| stream.has_fast_heartbeats);
+            let streams = self.streams.iter().filter(|(_, stream)| stream.has_fast_heartbeats);
             outputs.extend(streams.map(|(id, _)| Output::Send(*id, heartbeat.clone())));
         }
         std::mem::take(outputs)
@@ -187,19 +164,12 @@ impl Feeds {
     /// Returns the deadline for the next call of [`Self::poll`], unless the index changes earlier.
     pub fn next_timeout(&self, now: Instant) -> Instant {
         (self.topics.values().map(|topic| topic.next_timeout(now)))
-            .chain(
-                self.needs_publish
-                    .then_some(self.next_batch)
-                    .or(self.next_publish()),
-            )
+            .chain(self.needs_publish.then_some(self.next_batch).or(self.next_publish()))
             .fold(self.next_fast_heartbeat, Instant::min)
     }
 
     fn next_publish(&self) -> Option<Instant> {
-        let topics = self
-            .topics
-            .values()
-            .filter_map(MembershipTopic::next_publish);
+        let topics = self.topics.values().filter_map(MembershipTopic::next_publish);
         topics.chain(self.sources.next_expiry()).min()
     }
 
@@ -207,19 +177,15 @@ impl Feeds {
         let view = index.view(now);
         let cluster = &mut self.cluster;
         let names = BTreeSet::from_iter(view.namespace_names().filter(|_| !self.topics.is_empty()));
-        let over_budget = self
-            .sources
-            .refresh(index, &names, &mut cluster.namespaces, now);
+        let over_budget = self.sources.refresh(index, &names, &mut cluster.namespaces, now);
         self.outputs.extend(
             (over_budget.into_iter())
                 .map(|(namespace, service)| Output::OverBudget { namespace, service }),
         );
-        cluster.nodes = (view.nodes())
-            .flat_map(|node| pod_location_for_node(node).node_addresses)
-            .collect();
-        cluster.ready_nodes = (view.nodes().filter(|node| is_node_ready(node)))
-            .map(ResourceExt::name_any)
-            .collect();
+        cluster.nodes =
+            (view.nodes()).flat_map(|node| pod_location_for_node(node).node_addresses).collect();
+        cluster.ready_nodes =
+            (view.nodes().filter(|node| is_node_ready(node))).map(ResourceExt::name_any).collect();
         cluster.service_networks.clone_from(view.service_networks());
         // A pod can be deleted before its status has shown its address.
         let may_get_address =
@@ -250,8 +216,6 @@ impl Feeds {
         });
         self.outputs.extend(closed.map(|(id, _)| Output::Close(id)));
         self.reads = view.into_reads();
-        self.sources
-            .reads()
-            .for_each(|reads| self.reads.extend(reads));
+        self.sources.reads().for_each(|reads| self.reads.extend(reads));
     }
 }

@@ -34,9 +34,7 @@ pub type RegisteredMembers = BTreeMap<String, MemberRow>;
 
 /// Returns the group's own namespace, and each that it allows and that has a GroupMember for it.
 pub fn list_namespaces(view: &View<'_>, key: GroupKey<'_>) -> BTreeSet<String> {
-    let allowed = view
-        .referring_namespaces(key)
-        .filter(|(_, labels)| labels.is_some());
+    let allowed = view.referring_namespaces(key).filter(|(_, labels)| labels.is_some());
     let names = allowed.map(|(name, _)| name).chain([key.namespace]);
     names.map(str::to_owned).collect()
 }
@@ -55,9 +53,7 @@ pub fn list_pods<'a>(view: &View<'a>, key: GroupKey<'_>) -> Vec<&'a Identity> {
     let mut found = Vec::new();
     for namespace in list_namespaces(view, key) {
         let members = &view.settings(&namespace).catalog().members;
-        let pods = view
-            .identities(Selection::Namespace(&namespace))
-            .into_iter();
+        let pods = view.identities(Selection::Namespace(&namespace)).into_iter();
         found.extend(
             pods.filter(|pod| pod.is_member_pod() && refers_to(&pod.group_members(members), key)),
         );
@@ -81,18 +77,13 @@ pub(super) fn list_linked_hosts<'a>(
     let is_linked = move |(member, host): &(&GroupMember, &Arc<Workload>)| {
         GroupKey::from_member(member) == key
             && host.is_running
-            && host
-                .networks
-                .iter()
-                .all(|network| scope.is_local(network.addr()))
+            && host.networks.iter().all(|network| scope.is_local(network.addr()))
     };
     (view.hosts(key.namespace).filter(is_linked)).map(|(_, host)| &**host)
 }
 
 fn refers_to(members: &[&GroupMember], key: GroupKey<'_>) -> bool {
-    members
-        .iter()
-        .any(|member| GroupKey::from_member(member) == key)
+    members.iter().any(|member| GroupKey::from_member(member) == key)
 }
 
 /// Returns the namespaces that may join the group, or `None` if there is no restriction.
@@ -128,19 +119,13 @@ pub fn describe_outdated_pods(view: &View<'_>, key: GroupKey<'_>) -> Option<Stri
         let reported = view.report(&pod.uid).map(|report| report.version.clone());
         let injected =
             || injecting_operator_version(pod.pod_labels()).filter(|_| pod.kind == Kind::Sidecar);
-        Some((
-            format!("{}/{}", pod.namespace, pod.name),
-            reported.or_else(injected)?,
-        ))
+        Some((format!("{}/{}", pod.namespace, pod.name), reported.or_else(injected)?))
     };
-    let running = list_pods(view, key)
-        .into_iter()
-        .filter(|pod| !pod.is_finished && !pod.is_terminating);
+    let running =
+        list_pods(view, key).into_iter().filter(|pod| !pod.is_finished && !pod.is_terminating);
     let versions = Vec::from_iter(running.filter_map(version));
     versions::describe_members_too_old_for_rule(
-        versions
-            .iter()
-            .map(|(name, version)| ReportedVersion { name, version }),
+        versions.iter().map(|(name, version)| ReportedVersion { name, version }),
     )
 }
 
@@ -153,10 +138,8 @@ pub fn count_members(
 ) -> (MemberCounts, BTreeSet<String>) {
     let key = GroupKey::from_group(group);
     let now = view.now.time();
-    let mut counts = MemberCounts {
-        admissions: list_admissions(view, group),
-        ..MemberCounts::default()
-    };
+    let mut counts =
+        MemberCounts { admissions: list_admissions(view, group), ..MemberCounts::default() };
     let mut identities = BTreeSet::new();
     let mut registered_pods = 0;
     for namespace in list_namespaces(view, key) {
@@ -201,13 +184,8 @@ pub fn count_members(
 /// Returns the next `status.admissions` of `group`, which has its whole status.
 pub fn list_admissions(view: &View<'_>, group: &GetVpnGroup) -> Vec<Admission> {
     let recorded = recorded_admissions(group);
-    let referring = view
-        .referring_namespaces(GroupKey::from_group(group))
-        .map(|(name, _)| name);
-    let earlier = recorded
-        .into_iter()
-        .flatten()
-        .map(|entry| entry.namespace.as_str());
+    let referring = view.referring_namespaces(GroupKey::from_group(group)).map(|(name, _)| name);
+    let earlier = recorded.into_iter().flatten().map(|entry| entry.namespace.as_str());
     let mut entries = Vec::new();
     for namespace in BTreeSet::from_iter(earlier.chain(Vec::from_iter(referring))) {
         let catalog = view.settings(namespace).catalog();
@@ -245,19 +223,13 @@ pub fn describe_waiting_deletion(view: &View<'_>, group: &GetVpnGroup) -> Option
         let pods = view.pods(Selection::GroupMember(&namespace, &member.name_any()));
         target_step(group, member) > MigrationStep::InboundOnly
             && !view.is_released(&namespace)
-            && pods
-                .iter()
-                .any(|pod| pod.is_member_pod() && !pod.is_finished)
+            && pods.iter().any(|pod| pod.is_member_pod() && !pod.is_finished)
     };
     // Pods at the step `InboundOnly` have no admission, but may be about to encrypt.
     let migrating = (list_members(view, key).into_iter())
         .filter(|member| is_held(member) || is_joining(member))
         .map(|member| {
-            format!(
-                "`{}/{}`",
-                member.namespace().unwrap_or_default(),
-                member.name_any()
-            )
+            format!("`{}/{}`", member.namespace().unwrap_or_default(), member.name_any())
         });
     if let Some(names) = join_truncated(BTreeSet::from_iter(admitted.chain(migrating))) {
         return Some(format!(
@@ -270,8 +242,5 @@ pub fn describe_waiting_deletion(view: &View<'_>, group: &GetVpnGroup) -> Option
         from.is_some_and(|from| from.group_ref.name == key.name)
             && view.has_admissions(GroupKey::from_group(guest))
     })?;
-    Some(format!(
-        "the pods of group `{}` use its key servers",
-        guest.name_any()
-    ))
+    Some(format!("the pods of group `{}` use its key servers", guest.name_any()))
 }

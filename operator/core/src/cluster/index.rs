@@ -159,9 +159,7 @@ impl NamespaceIndex {
     fn is_empty(&self) -> bool {
         self.pods.is_empty()
             && self.resources.admissions.is_empty()
-            && ObjectKind::ALL
-                .into_iter()
-                .all(|kind| self.names(kind).is_empty())
+            && ObjectKind::ALL.into_iter().all(|kind| self.names(kind).is_empty())
     }
 }
 
@@ -191,20 +189,13 @@ fn replace_addresses<T>(
 ) {
     if let Some(old) = old {
         for address in addresses(&old) {
-            if index
-                .get(&address)
-                .is_some_and(|owner| Arc::ptr_eq(owner, &old))
-            {
+            if index.get(&address).is_some_and(|owner| Arc::ptr_eq(owner, &old)) {
                 index.remove(&address);
             }
         }
     }
     if let Some(new) = new {
-        index.extend(
-            addresses(&new)
-                .into_iter()
-                .map(|address| (address, Arc::clone(&new))),
-        );
+        index.extend(addresses(&new).into_iter().map(|address| (address, Arc::clone(&new))));
     }
 }
 
@@ -345,11 +336,7 @@ impl Index {
     }
 
     fn remove_if_empty(&mut self, name: &str) {
-        if self
-            .namespaces
-            .get(name)
-            .is_some_and(NamespaceIndex::is_empty)
-        {
+        if self.namespaces.get(name).is_some_and(NamespaceIndex::is_empty) {
             self.namespaces.remove(name);
             self.counters.record_change(Key::NamespaceNames);
         }
@@ -418,20 +405,13 @@ impl Index {
             self.counters.record_change(Key::EndpointSlices(namespace));
             for slice in old.iter().chain(&new) {
                 let service = labels::get(&slice.metadata, SERVICE_NAME_LABEL).unwrap_or_default();
-                self.counters
-                    .record_change(Key::Service(namespace, service));
+                self.counters.record_change(Key::Service(namespace, service));
             }
         }
     }
 
     fn set_network_policy(&mut self, namespace: &str, name: &str, new: Option<NetworkPolicy>) {
-        if replace(
-            &mut self.namespace_mut(namespace).network_policies,
-            name,
-            new,
-        )
-        .is_some()
-        {
+        if replace(&mut self.namespace_mut(namespace).network_policies, name, new).is_some() {
             self.counters.record_change(Key::NetworkPolicies(namespace));
         }
     }

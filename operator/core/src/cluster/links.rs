@@ -81,31 +81,15 @@ pub fn advance(
     certificates: &LinkCertificates,
 ) -> Vec<LinkStatus> {
     let mut links = link::list(group).to_vec();
-    for (site, declared) in (group.spec.site.iter()).flat_map(|site| {
-        group
-            .spec
-            .links
-            .iter()
-            .map(move |declared| (site, declared))
-    }) {
+    for (site, declared) in (group.spec.site.iter())
+        .flat_map(|site| group.spec.links.iter().map(move |declared| (site, declared)))
+    {
         if links.iter().all(|link| link.link.name != declared.name) {
-            links.push(LinkStatus::new(
-                site.clone(),
-                declared.clone(),
-                view.now.time(),
-            ));
+            links.push(LinkStatus::new(site.clone(), declared.clone(), view.now.time()));
         }
     }
-    let planner = Planner {
-        view,
-        topic,
-        group,
-        certificates,
-    };
-    links
-        .into_iter()
-        .filter_map(|link| planner.advance(link))
-        .collect()
+    let planner = Planner { view, topic, group, certificates };
+    links.into_iter().filter_map(|link| planner.advance(link)).collect()
 }
 
 /// Returns `None` if there is no link.
@@ -118,18 +102,12 @@ pub fn build_condition(links: &[LinkStatus]) -> Option<ConditionUpdate> {
             let message = format!("link `{}`: {}", link.link.name, link.message);
             (false, link.reason.as_str(), message)
         }
-        (None, Some((link, warning))) => (
-            true,
-            REASON_WARNING,
-            format!("link `{}`: {warning}", link.link.name),
-        ),
+        (None, Some((link, warning))) => {
+            (true, REASON_WARNING, format!("link `{}`: {warning}", link.link.name))
+        }
         (None, None) => {
             links.first()?;
-            (
-                true,
-                REASON_ESTABLISHED,
-                "all links are encrypted".to_owned(),
-            )
+            (true, REASON_ESTABLISHED, "all links are encrypted".to_owned())
         }
     };
     let reason = REASONS.into_iter().find(|known| *known == reason);
@@ -175,13 +153,7 @@ impl Planner<'_> {
         let announcements = members.announcement_range();
 
         let peer = match (contact, state) {
-            (
-                None
-                | Some(Contact {
-                    failure: Some(_), ..
-                }),
-                _,
-            ) => Peer::Unreachable,
+            (None | Some(Contact { failure: Some(_), .. }), _) => Peer::Unreachable,
             // Otherwise, a site could make this one encrypt to any network that it has declared.
             _ if link.progress.step.is_none() && problem.is_some() => Peer::Unreachable,
             (_, Some(state)) => Peer::Present(&state.progress),
@@ -251,14 +223,9 @@ impl Planner<'_> {
             return Err("`site.name` cannot change while the site has links".to_owned());
         }
         let accepted = list_accepted(view);
-        let mut others = accepted
-            .iter()
-            .filter(|(other, _)| GroupKey::from_group(other) != key);
+        let mut others = accepted.iter().filter(|(other, _)| GroupKey::from_group(other) != key);
         if let Some((other, _)) = others.find(|(_, link)| link.site.name == site.name) {
-            return Err(format!(
-                "group `{}` has the same `site.name`",
-                other.name_any()
-            ));
+            return Err(format!("group `{}` has the same `site.name`", other.name_any()));
         }
         let mut rules = view
             .settings(key.namespace)
@@ -278,12 +245,7 @@ impl Planner<'_> {
                 .collect(),
         };
         let leaving = link::list_active(self.group).map(|other| &other.link);
-        check_link(
-            site,
-            declared,
-            self.group.spec.links.iter().chain(leaving),
-            &local,
-        )?;
+        check_link(site, declared, self.group.spec.links.iter().chain(leaving), &local)?;
         let parse = |cidrs| BTreeSet::from_iter(host::parse_networks(cidrs));
         match state {
             Some(state)
@@ -314,11 +276,7 @@ impl Planner<'_> {
             return Some((REASON_MIGRATING, format!("connecting to `{name}`")));
         };
         // Members take an announcement for a real packet unless they listen for them.
-        let step = self
-            .group
-            .status
-            .as_ref()
-            .and_then(|status| status.flow_announcements);
+        let step = self.group.status.as_ref().and_then(|status| status.flow_announcements);
         let announces = self.group.spec.flow_announcements.is_some();
         if announces != state.announces_flows {
             let site = if announces { name } else { &link.site.name };
@@ -328,10 +286,7 @@ impl Planner<'_> {
             return Some((REASON_REFUSED, message));
         }
         if step != announces.then_some(AnnouncementStep::Enforced) {
-            return Some((
-                REASON_MIGRATING,
-                "waiting for flow announcements".to_owned(),
-            ));
+            return Some((REASON_MIGRATING, "waiting for flow announcements".to_owned()));
         }
         members.describe_unfit()
     }
@@ -371,29 +326,18 @@ impl Planner<'_> {
     }
 
     fn describe_key_servers(&self, link: &LinkStatus, ca_bundle: String) -> Option<LinkKeyServers> {
-        let (name, namespace) = (
-            link::group_name(link),
-            GroupKey::from_group(self.group).namespace,
-        );
-        let group = self.view.group(GroupKey {
-            namespace,
-            name: &name,
-        })?;
+        let (name, namespace) =
+            (link::group_name(link), GroupKey::from_group(self.group).namespace);
+        let group = self.view.group(GroupKey { namespace, name: &name })?;
         let selector = labels::for_key_server_pods(&name);
-        let pods = self
-            .view
-            .identities(Selection::Role(namespace, labels::ROLE_KEY_SERVER));
+        let pods = self.view.identities(Selection::Role(namespace, labels::ROLE_KEY_SERVER));
         let pods = (pods.into_iter())
             .filter(|pod| pod.is_active() && labels::contains_all(&pod.labels, &selector));
         let scope = link::scope(link);
-        let addresses = pods
-            .flat_map(|pod| &pod.addresses)
-            .filter(|address| scope.is_local(**address));
+        let addresses =
+            pods.flat_map(|pod| &pod.addresses).filter(|address| scope.is_local(**address));
         let addresses = Vec::from_iter(addresses.map(ToString::to_string));
-        let status = group
-            .status
-            .as_ref()
-            .and_then(|status| status.key_servers.as_ref());
+        let status = group.status.as_ref().and_then(|status| status.key_servers.as_ref());
         let origin =
             fingerprint::hash_hex(&(group.uid(), status.map(|servers| servers.formations_lost)));
         let identity = key_server_identity(&name, namespace).value;
@@ -411,10 +355,7 @@ fn describe_contact(link: &LinkStatus, contact: &Contact) -> Option<Finding> {
         let message = format!("`{name}` does not declare this link");
         return Some((REASON_NOT_DECLARED, message));
     };
-    let operator = state
-        .operators
-        .first()
-        .filter(|_| contact.is_routed == Some(false))?;
+    let operator = state.operators.first().filter(|_| contact.is_routed == Some(false))?;
     Some((
         REASON_UNROUTED,
         format!(
@@ -432,10 +373,9 @@ fn describe_progress(link: &LinkStatus, state: Option<&SiteState>) -> Finding {
         progress.step == Some(Bidirectional) && progress.is_applied
     };
     match (own.is_declared, other) {
-        (false, Some(other)) if other.is_declared && other.step > Some(InboundOnly) => (
-            REASON_REMOVING,
-            format!("the link stays encrypted until `{name}` removes it too"),
-        ),
+        (false, Some(other)) if other.is_declared && other.step > Some(InboundOnly) => {
+            (REASON_REMOVING, format!("the link stays encrypted until `{name}` removes it too"))
+        }
         (false, _) => (REASON_REMOVING, link::describe_wait(name)),
         (true, Some(other)) if is_complete(own) && is_complete(other) => (
             REASON_ESTABLISHED,

@@ -92,13 +92,12 @@ pub const SCHEDULED_PODS: &str = "spec.nodeName!=,status.phase!=Succeeded,status
 pub fn has_observed(view: &View<'_>, scheduled: &[ObjectMeta]) -> bool {
     scheduled.iter().all(|listed| {
         let namespace = listed.namespace.as_deref().unwrap_or_default();
-        view.pod(namespace, listed.name.as_deref().unwrap_or_default())
-            .is_some_and(|pod| {
-                listed.uid.as_ref() == Some(&pod.uid)
-                    && pod.node.is_some()
-                    && (pod.is_terminating || listed.deletion_timestamp.is_none())
-                    && labels::get_all(listed) == &*pod.labels
-            })
+        view.pod(namespace, listed.name.as_deref().unwrap_or_default()).is_some_and(|pod| {
+            listed.uid.as_ref() == Some(&pod.uid)
+                && pod.node.is_some()
+                && (pod.is_terminating || listed.deletion_timestamp.is_none())
+                && labels::get_all(listed) == &*pod.labels
+        })
     })
 }
 
@@ -112,10 +111,7 @@ pub fn plan_member(
     let namespace = member.namespace().unwrap_or_default();
     let name = member.name_any();
     let settings = view.settings(&namespace);
-    let rejection = settings
-        .borrow_dependent()
-        .validation
-        .rejection("GroupMember", &name);
+    let rejection = settings.borrow_dependent().validation.rejection("GroupMember", &name);
     // A group that does not allow this namespace counts as missing, so that the status leaks
     // nothing about it.
     let group = settings.catalog().find_referenced_group(member);
@@ -127,9 +123,7 @@ pub fn plan_member(
     let selected = selected.into_iter().map(AsRef::as_ref);
     let (members, others): (Vec<&Workload>, Vec<_>) =
         selected.partition(|pod: &&Workload| pod.is_member_pod());
-    let others = others
-        .into_iter()
-        .filter(|pod| !pod.is_finished && admits_pods(member));
+    let others = others.into_iter().filter(|pod| !pod.is_finished && admits_pods(member));
     let (terminating, others): (Vec<_>, Vec<_>) = others.partition(|pod| pod.is_terminating);
     let (uninjectable, unjoined): (Vec<_>, Vec<_>) =
         others.into_iter().partition(|pod| pod.uses_host_network);
@@ -148,9 +142,7 @@ pub fn plan_member(
         unjoined: &unjoined,
         terminating: &terminating,
     });
-    let plugin_policies = accepted
-        .as_ref()
-        .and_then(AcceptedMember::check_plugin_policies);
+    let plugin_policies = accepted.as_ref().and_then(AcceptedMember::check_plugin_policies);
     let migration = match &accepted {
         Some(accepted) => accepted.next_migration_status(plugin_policies.as_ref()),
         None => member.migration().cloned(),
@@ -168,9 +160,7 @@ pub fn plan_member(
         let agents = list_agents(view).ready;
         let can_join = |pod: &&&Workload| {
             // The operator is not permitted to replace another role.
-            pod.node
-                .as_deref()
-                .is_some_and(|node| agents.contains(node))
+            pod.node.as_deref().is_some_and(|node| agents.contains(node))
                 && pod.role().is_none_or(|role| role == labels::ROLE_MEMBER)
         };
         joining.extend(unjoined.iter().filter(can_join).map(|pod| pod.name.clone()));
@@ -180,9 +170,7 @@ pub fn plan_member(
         || (member.spec.pod_selector.is_none()
             && registered
                 .is_some_and(|rows| rows.contains_key(&crds::pod::identity(&name, &namespace)))
-            && view
-                .pod(&namespace, &name)
-                .is_none_or(|pod| pod.pod.is_none()));
+            && view.pod(&namespace, &name).is_none_or(|pod| pod.pod.is_none()));
     let mut conditions = Vec::from_iter(policy.and_then(|policy| match is_host {
         true => policy_coverage::build_uncovered_host_condition(policy),
         false => policy_coverage::build_unencrypted_traffic_condition(policy, member, &addresses),
@@ -196,9 +184,7 @@ pub fn plan_member(
         view,
         member,
         group: accepted.as_ref().map(|accepted| accepted.group),
-        has_steps: accepted
-            .as_ref()
-            .is_some_and(|accepted| !accepted.has_only_networks()),
+        has_steps: accepted.as_ref().is_some_and(|accepted| !accepted.has_only_networks()),
         pods: &members,
         peers: inputs.peers,
     });
@@ -226,9 +212,8 @@ pub fn plan_member(
     if running.is_empty() {
         conditions.extend(build_joining_pods_condition(joining_count));
     }
-    let reports = pods
-        .iter()
-        .filter_map(|pod| Some((pod.uid.clone(), view.report(&pod.uid)?.clone())));
+    let reports =
+        pods.iter().filter_map(|pod| Some((pod.uid.clone(), view.report(&pod.uid)?.clone())));
     let reports = BTreeMap::from_iter(reports);
     pods.retain(|pod| pod.node.is_some());
     let status_inputs = MemberStatusInputs {
@@ -249,9 +234,7 @@ pub fn plan_member(
         traffic: (accepted.as_ref().filter(|_| !is_host))
             .and_then(|accepted| accepted.build_traffic_status(ledgers))
             .filter(traffic::has_content),
-        exposure: accepted
-            .as_ref()
-            .and_then(AcceptedMember::build_exposure_status),
+        exposure: accepted.as_ref().and_then(AcceptedMember::build_exposure_status),
         ..compute_status_with_conditions(&status_inputs, conditions)
     };
 
@@ -290,11 +273,8 @@ fn evaluate_pods(
         let mut pod = MemberPod::new(workload.member_pod()?)?;
         // Without a member list from the key servers, a ready pod is assumed to be registered.
         // However, the readiness probe covers only the groups that the pod joined at creation.
-        pod.ready &= has_member_list
-            || workload
-                .pod_labels()
-                .injected_member_names()
-                .contains(member);
+        pod.ready &=
+            has_member_list || workload.pod_labels().injected_member_names().contains(member);
         // A member on the node has no readiness probe.
         pod.ready &= !pod.on_node || view.current_failure(&pod.uid).is_none();
         if let Some(name) = &workload.node {
@@ -332,10 +312,8 @@ fn build_injection_condition(
     {
         return removed;
     }
-    let host_network = uninjectable
-        .iter()
-        .filter(|pod| pod.role() == Some(labels::ROLE_UNINJECTABLE))
-        .count();
+    let host_network =
+        uninjectable.iter().filter(|pod| pod.role() == Some(labels::ROLE_UNINJECTABLE)).count();
     build_injection_allowed_condition(&InjectionInputs {
         quota_conflict: inputs.quota_conflict,
         on_node: has_node_placement(member),

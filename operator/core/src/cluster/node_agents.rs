@@ -45,19 +45,13 @@ pub fn list_agents<'a>(view: &View<'a>) -> Agents<'a> {
         let Some((node, pod)) = agent.node.as_deref().zip(agent.pod.as_deref()) else {
             continue;
         };
-        let containers = pod
-            .status
-            .iter()
-            .flat_map(|status| &status.container_statuses)
-            .flatten();
+        let containers = pod.status.iter().flat_map(|status| &status.container_statuses).flatten();
         let is_running = containers
             .filter_map(|status| status.state.as_ref())
             .any(|state| state.running.is_some());
         agents.scheduled.insert(node);
         agents.running.extend(is_running.then_some(node));
-        agents
-            .ready
-            .extend((is_ready(pod) && !agent.is_terminating).then_some(node));
+        agents.ready.extend((is_ready(pod) && !agent.is_terminating).then_some(node));
     }
     agents
 }
@@ -68,9 +62,7 @@ pub fn count_nodes_without_agent(view: &View<'_>) -> usize {
     let pods = view.identities(Selection::All).into_iter();
     let served =
         pods.filter(|pod| pod.kind == Kind::OnNode && !pod.is_finished && !pod.is_terminating);
-    BTreeSet::from_iter(served.filter_map(|pod| pod.node.as_deref()))
-        .difference(&running)
-        .count()
+    BTreeSet::from_iter(served.filter_map(|pod| pod.node.as_deref())).difference(&running).count()
 }
 
 pub(super) fn has_node_placement(member: &GroupMember) -> bool {
@@ -165,10 +157,8 @@ pub fn plan_pod_updates(view: &View<'_>, namespace: &str) -> Vec<(PodName, PodUp
             continue;
         }
         let repair = build_label_repair_patch(pod).map(PodUpdate::RepairLabels);
-        (repair
-            .or_else(|| build_group_leave_patch(pod).map(PodUpdate::Leave))
-            .into_iter())
-        .for_each(add);
+        (repair.or_else(|| build_group_leave_patch(pod).map(PodUpdate::Leave)).into_iter())
+            .for_each(add);
     }
     updates
 }
@@ -180,16 +170,9 @@ fn read_readiness_gate<'a>(workload: &'a Workload, pod: &Pod) -> Option<(&'a str
     if workload.is_finished || workload.is_terminating || !has_readiness_gate(pod) {
         return None;
     }
-    let mut conditions = pod
-        .status
-        .iter()
-        .flat_map(|status| &status.conditions)
-        .flatten();
+    let mut conditions = pod.status.iter().flat_map(|status| &status.conditions).flatten();
     let condition = conditions.find(|condition| condition.type_ == READINESS_GATE);
-    Some((
-        workload.node.as_deref()?,
-        condition.map(|condition| condition.status == "True"),
-    ))
+    Some((workload.node.as_deref()?, condition.map(|condition| condition.status == "True")))
 }
 
 /// Returns the reason and the message if the pod's encrypted packets cannot pass.
@@ -202,17 +185,13 @@ fn find_problem(
         return None;
     }
     if !has_agent {
-        return Some((
-            REASON_NODE_AGENT_UNAVAILABLE,
-            "the node agent is not running".to_owned(),
-        ));
+        return Some((REASON_NODE_AGENT_UNAVAILABLE, "the node agent is not running".to_owned()));
     }
     Some(match view.current_failure(&pod.uid)?.cut_off.clone() {
         Some(cause) => (REASON_POD_CUT_OFF, cause),
-        None => (
-            REASON_MEMBER_NOT_READY,
-            format!("see `kubectl getvpn diagnose -n {}`", pod.namespace),
-        ),
+        None => {
+            (REASON_MEMBER_NOT_READY, format!("see `kubectl getvpn diagnose -n {}`", pod.namespace))
+        }
     })
 }
 
@@ -235,16 +214,11 @@ pub fn compare_members<'r>(
     node: &str,
     running: &'r [PodName],
 ) -> (Vec<PodName>, Vec<&'r PodName>) {
-    let members = view
-        .pods(Selection::Node(node))
-        .into_iter()
-        .filter(|pod| pod.kind == Kind::OnNode);
+    let members =
+        view.pods(Selection::Node(node)).into_iter().filter(|pod| pod.kind == Kind::OnNode);
     let mut missing = BTreeMap::from_iter(members.map(|pod| (pod.uid.as_str(), pod)));
-    let unknown = Vec::from_iter(
-        running
-            .iter()
-            .filter(|pod| missing.remove(pod.uid.as_str()).is_none()),
-    );
+    let unknown =
+        Vec::from_iter(running.iter().filter(|pod| missing.remove(pod.uid.as_str()).is_none()));
     let joining = missing.into_values().filter(|pod| pod.is_active());
     (joining.map(|pod| pod.pod_name()).collect(), unknown)
 }
@@ -278,15 +252,9 @@ pub fn confirm_joining(
 pub fn has_left(view: &View<'_>, node: &str, pod: &PodName, current: &Pod) -> bool {
     let metadata = &current.metadata;
     let members = &view.settings(&pod.namespace).catalog().members;
-    let selecting = members
-        .members_for_pod(PodLabels::from_metadata(metadata))
-        .unwrap_or_default();
+    let selecting = members.members_for_pod(PodLabels::from_metadata(metadata)).unwrap_or_default();
     metadata.uid.as_ref() == Some(&pod.uid)
-        && current
-            .spec
-            .as_ref()
-            .and_then(|spec| spec.node_name.as_deref())
-            == Some(node)
+        && current.spec.as_ref().and_then(|spec| spec.node_name.as_deref()) == Some(node)
         && !uses_node_agent(current)
         && (labels::has_opted_out(metadata)
             || (labels::role(metadata).is_none()

@@ -122,15 +122,9 @@ impl FormerMembers {
         elected_at: i64,
         now: Instant,
     ) {
-        self.by_address
-            .retain(|_, it| now < it.left_at + TRACKING_PERIOD);
+        self.by_address.retain(|_, it| now < it.left_at + TRACKING_PERIOD);
         self.next_change = (self.by_address.values())
-            .flat_map(|it| {
-                [
-                    it.left_at + FORMER_MEMBER_TIMEOUT,
-                    it.left_at + TRACKING_PERIOD,
-                ]
-            })
+            .flat_map(|it| [it.left_at + FORMER_MEMBER_TIMEOUT, it.left_at + TRACKING_PERIOD])
             .chain([self.takeover.start, self.takeover.end])
             .filter(|it| *it > now)
             .min();
@@ -139,11 +133,7 @@ impl FormerMembers {
         }
         let recent = elected_at.saturating_sub_unsigned(TRACKING_PERIOD.as_secs());
         for owner in owners {
-            for address in owner
-                .addresses
-                .iter()
-                .filter(|it| !state.members.contains(it))
-            {
+            for address in owner.addresses.iter().filter(|it| !state.members.contains(it)) {
                 match self.by_address.get_mut(address) {
                     Some(former) if former.is_succeeded_by(owner) => former.is_blocked = false,
                     None if self.takeover.contains(&now)

@@ -175,8 +175,7 @@ impl MembershipTopic {
             self.remove_streams(|_, other| *other == subscriber);
         }
         self.streams.insert(id, subscriber);
-        self.outputs
-            .extend(self.publisher.subscribe(id).map(|line| (id, line)));
+        self.outputs.extend(self.publisher.subscribe(id).map(|line| (id, line)));
     }
 
     pub fn unsubscribe(&mut self, id: u64) {
@@ -213,10 +212,7 @@ impl MembershipTopic {
                 contact.record_ack(now);
             }
             (Request::Join(join), Some(Subscriber::Sidecar { uid, .. })) => {
-                let join = JoinRequest {
-                    addresses: Vec::new(),
-                    ..join
-                };
+                let join = JoinRequest { addresses: Vec::new(), ..join };
                 self.joins.insert((id, uid.clone()), join);
                 return true;
             }
@@ -260,11 +256,7 @@ impl MembershipTopic {
             matches!(subscriber, Subscriber::Sidecar { uid, namespace } if removed.contains(uid) || !participants.contains(namespace))
         });
 
-        let members = self
-            .namespaces
-            .values()
-            .flat_map(|it| &it.addresses)
-            .copied();
+        let members = self.namespaces.values().flat_map(|it| &it.addresses).copied();
         let mut items = FeedState {
             members: members.collect(),
             hosts: self.list_host_networks(),
@@ -273,12 +265,7 @@ impl MembershipTopic {
         };
         self.add_keys(&mut items);
         self.add_tenant_rules(&mut items, cluster, participants, now);
-        self.former_members.fill(
-            &mut items,
-            cluster.address_owners(),
-            cluster.elected_at,
-            now,
-        );
+        self.former_members.fill(&mut items, cluster.address_owners(), cluster.elected_at, now);
         let published = self.publisher.published_state();
         let mut ports = cluster.add_services(
             &mut items,
@@ -300,9 +287,7 @@ impl MembershipTopic {
             })),
             Some(old) => {
                 let update = Some(Update::diff_with_ports(old, &items, ports));
-                update
-                    .filter(|it| !it.is_empty())
-                    .and_then(|it| self.publisher.publish_update(it))
+                update.filter(|it| !it.is_empty()).and_then(|it| self.publisher.publish_update(it))
             }
         };
         self.broadcast(line, now);
@@ -335,8 +320,7 @@ impl MembershipTopic {
 
     fn broadcast(&mut self, line: Option<EncodedMessage>, now: Instant) {
         if let Some(line) = line {
-            self.outputs
-                .extend(self.streams.keys().map(|id| (*id, line.clone())));
+            self.outputs.extend(self.streams.keys().map(|id| (*id, line.clone())));
             self.last_sent = now;
         }
     }
@@ -353,10 +337,7 @@ impl MembershipTopic {
         let (pods, publisher) = (&self.pods, &self.publisher);
         // A new pod may start once every connected member has acknowledged the update with the
         // pod's addresses. Find the sequence number that the slowest of these members has reached.
-        let slowest = publisher
-            .subscribers()
-            .map(|id| publisher.last_acked_sequence(id))
-            .min();
+        let slowest = publisher.subscribers().map(|id| publisher.last_acked_sequence(id)).min();
         let lagging = LazyCell::new(|| {
             let is_offline = |entry: &MemberPodEntry| {
                 entry.is_host
@@ -368,8 +349,7 @@ impl MembershipTopic {
                 .iter()
                 .filter(|(_, it)| !is_offline(it))
                 .map(|(uid, it)| (it.last_applied_sequence(publisher), uid, &it.addresses));
-            all.filter(|(applied, ..)| *applied < publisher.last_sequence())
-                .collect::<Vec<_>>()
+            all.filter(|(applied, ..)| *applied < publisher.last_sequence()).collect::<Vec<_>>()
         });
         // Finding the members that have not acknowledged a new pod requires a scan of all members.
         // All new pods share one timer, so that one scan per interval serves them all.
@@ -395,15 +375,12 @@ impl MembershipTopic {
             let others = lagging
                 .iter()
                 .filter(|(applied, other, _)| *applied < new.addresses_since && *other != uid);
-            let mut behind: Vec<IpAddr> = others
-                .flat_map(|(.., addresses)| *addresses)
-                .copied()
-                .collect();
+            let mut behind: Vec<IpAddr> =
+                others.flat_map(|(.., addresses)| *addresses).copied().collect();
             behind.sort_unstable();
             if barrier.behind.as_ref() != Some(&behind) {
                 let (pod, behind) = (uid.clone(), behind.clone());
-                self.outputs
-                    .push((stream, encode(&Response::Admitted { pod, behind })));
+                self.outputs.push((stream, encode(&Response::Admitted { pod, behind })));
             }
             barrier.due = self.next_refresh;
             !barrier.behind.insert(behind).is_empty()
@@ -413,11 +390,7 @@ impl MembershipTopic {
 
     /// Returns the deadline for the next call to [`Self::poll`].
     pub fn next_timeout(&self, now: Instant) -> Instant {
-        let barriers = self
-            .pending_address_acks
-            .values()
-            .map(|it| it.due)
-            .filter(|due| *due > now);
+        let barriers = self.pending_address_acks.values().map(|it| it.due).filter(|due| *due > now);
         barriers.fold(self.last_sent + HEARTBEAT_INTERVAL, Instant::min)
     }
 }

@@ -72,8 +72,5 @@ pub fn build_objects(inputs: &KeyServerInputs) -> KeyServerObjects {
 /// Kubernetes object.
 fn variant_name(variant: impl Serialize) -> String {
     let value = serde_json::json!(variant);
-    value
-        .as_str()
-        .expect("a unit variant serializes to a string")
-        .to_owned()
+    value.as_str().expect("a unit variant serializes to a string").to_owned()
 }

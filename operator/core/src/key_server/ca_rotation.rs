@@ -62,12 +62,8 @@ mod tests {
 
     /// Returns the roles `seconds` after a renewal, when the old CA had `remaining` seconds left.
     fn roles_after(seconds: u64, remaining: u64) -> (usize, usize, Vec<usize>) {
-        let cas =
-            [(0, RENEWED + remaining), (RENEWED, 2 * RENEWED)].map(|(since, not_after)| CaPeriod {
-                since,
-                not_after,
-                trusted_until: None,
-            });
+        let cas = [(0, RENEWED + remaining), (RENEWED, 2 * RENEWED)]
+            .map(|(since, not_after)| CaPeriod { since, not_after, trusted_until: None });
         let roles = assign_roles(&cas, WEEK, RENEWED + seconds);
         (roles.for_members, roles.for_key_servers, roles.trusted)
     }

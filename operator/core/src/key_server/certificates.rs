@@ -50,15 +50,8 @@ pub enum IssuanceReason {
 /// Returns the TLS certificate for Raft and the admin API. Its wildcard DNS name covers every key
 /// server in the set.
 pub fn desired_tls_certificate(inputs: &KeyServerInputs) -> DesiredCertificate {
-    let wildcard = format!(
-        "*.{}",
-        names::key_server_dns_domain(&inputs.group, &inputs.namespace)
-    );
-    build_desired_certificate(
-        inputs,
-        names::key_server_set_name(&inputs.group),
-        vec![wildcard],
-    )
+    let wildcard = format!("*.{}", names::key_server_dns_domain(&inputs.group, &inputs.namespace));
+    build_desired_certificate(inputs, names::key_server_set_name(&inputs.group), vec![wildcard])
 }
 
 /// Returns the IKE certificate that key servers present to members.
@@ -109,15 +102,11 @@ pub fn find_issuance_reason(
 /// Returns how long before expiry to renew a certificate, in seconds. The value is capped at half
 /// the lifetime, so that a new certificate is not renewed immediately.
 pub fn renew_before_seconds(inputs: &KeyServerInputs) -> u64 {
-    inputs
-        .renew_before_seconds
-        .min(lifetime_seconds(inputs) / 2)
+    inputs.renew_before_seconds.min(lifetime_seconds(inputs) / 2)
 }
 
 fn lifetime_seconds(inputs: &KeyServerInputs) -> u64 {
-    inputs
-        .certificate_lifetime_seconds
-        .clamp(MIN_LIFETIME_SECONDS, MAX_LIFETIME_SECONDS)
+    inputs.certificate_lifetime_seconds.clamp(MIN_LIFETIME_SECONDS, MAX_LIFETIME_SECONDS)
 }
 
 fn build_desired_certificate(
@@ -161,10 +150,7 @@ mod tests {
     #[test]
     fn renews_only_within_renewal_window() {
         let (desired, existing) = certificate();
-        assert_eq!(
-            find_issuance_reason(&desired, Some(&existing), 60 * DAY - 1),
-            None
-        );
+        assert_eq!(find_issuance_reason(&desired, Some(&existing), 60 * DAY - 1), None);
         assert_eq!(
             find_issuance_reason(&desired, Some(&existing), 60 * DAY),
             Some(IssuanceReason::Expiring)
@@ -173,35 +159,20 @@ mod tests {
             find_issuance_reason(&desired, Some(&existing), 100 * DAY),
             Some(IssuanceReason::Expiring)
         );
-        let capped = ExistingCertificate {
-            ends_with_ca: true,
-            ..existing
-        };
-        assert_eq!(
-            find_issuance_reason(&desired, Some(&capped), 60 * DAY),
-            None
-        );
+        let capped = ExistingCertificate { ends_with_ca: true, ..existing };
+        assert_eq!(find_issuance_reason(&desired, Some(&capped), 60 * DAY), None);
     }
 
     #[test]
     fn reissues_if_missing_or_ca_or_names_changed() {
         let (desired, existing) = certificate();
-        assert_eq!(
-            find_issuance_reason(&desired, None, 0),
-            Some(IssuanceReason::Missing)
-        );
-        let other_ca = ExistingCertificate {
-            issued_by_current_ca: false,
-            ..existing.clone()
-        };
+        assert_eq!(find_issuance_reason(&desired, None, 0), Some(IssuanceReason::Missing));
+        let other_ca = ExistingCertificate { issued_by_current_ca: false, ..existing.clone() };
         assert_eq!(
             find_issuance_reason(&desired, Some(&other_ca), 0),
             Some(IssuanceReason::CaChanged)
         );
-        let misnamed = ExistingCertificate {
-            dns_names: vec!["b".to_owned()],
-            ..existing
-        };
+        let misnamed = ExistingCertificate { dns_names: vec!["b".to_owned()], ..existing };
         assert_eq!(
             find_issuance_reason(&desired, Some(&misnamed), 0),
             Some(IssuanceReason::DnsNamesChanged)

@@ -36,10 +36,9 @@ fn build_primary_change_event(
     let name = |status: &GetVpnGroupStatus| status.key_servers.as_ref()?.primary.clone();
     let current = name(after)?;
     let (reason, note) = match name(before) {
-        Some(previous) if previous != current => (
-            EventReason::PrimaryMoved,
-            format!("{current} is primary instead of {previous}"),
-        ),
+        Some(previous) if previous != current => {
+            (EventReason::PrimaryMoved, format!("{current} is primary instead of {previous}"))
+        }
         None if !was_bootstrapped(before) => {
             (EventReason::PrimaryElected, format!("{current} is primary"))
         }
@@ -60,11 +59,7 @@ fn build_quorum_change_event(
         (true, false) if current.status == "True" => EventReason::QuorumRestored,
         _ => return None,
     };
-    Some(PendingEvent::new(
-        reason,
-        "Observe",
-        current.message.clone(),
-    ))
+    Some(PendingEvent::new(reason, "Observe", current.message.clone()))
 }
 
 fn build_policy_rejected_event(
@@ -106,40 +101,23 @@ fn push_rekey_events(
         return;
     };
     if current.last_rekey_time.is_some() && previous.last_rekey_time != current.last_rekey_time {
-        let note = format!(
-            "keys of generation {} were sent to the members",
-            current.epoch
-        );
+        let note = format!("keys of generation {} were sent to the members", current.epoch);
         events.push(PendingEvent::new(EventReason::RekeySent, "Rekey", note));
     }
     if let Some(acknowledged) = &current.last_rekey_acknowledged
-        && (
-            previous.last_rekey_acknowledged.as_ref(),
-            &previous.last_rekey_time,
-        ) != (Some(acknowledged), &current.last_rekey_time)
-        && acknowledged
-            .split_once('/')
-            .is_some_and(|(acked, total)| acked != total)
+        && (previous.last_rekey_acknowledged.as_ref(), &previous.last_rekey_time)
+            != (Some(acknowledged), &current.last_rekey_time)
+        && acknowledged.split_once('/').is_some_and(|(acked, total)| acked != total)
     {
-        let note = format!(
-            "{} acknowledged the last rekey",
-            counted(acknowledged, "member", "members")
-        );
-        events.push(PendingEvent::new(
-            EventReason::RekeyIncomplete,
-            "Rekey",
-            note,
-        ));
+        let note =
+            format!("{} acknowledged the last rekey", counted(acknowledged, "member", "members"));
+        events.push(PendingEvent::new(EventReason::RekeyIncomplete, "Rekey", note));
     }
     if let Some(request) = &after.last_handled_rekey_request
         && before.last_handled_rekey_request.as_ref() != Some(request)
     {
         let note = format!("rekey as requested by `getvpn.dev/rekey-requested-at: {request}`");
-        events.push(PendingEvent::new(
-            EventReason::RekeyRequestHandled,
-            "Rekey",
-            note,
-        ));
+        events.push(PendingEvent::new(EventReason::RekeyRequestHandled, "Rekey", note));
     }
 }
 
@@ -163,11 +141,7 @@ fn push_failure_events(
     let transition =
         |kind, status| find_transition(&before.conditions, &after.conditions, kind, status);
     if let Some(current) = transition(CONDITION_KEYS_CURRENT, "False") {
-        events.push(PendingEvent::from_condition(
-            EventReason::RekeyOverdue,
-            "Observe",
-            current,
-        ));
+        events.push(PendingEvent::from_condition(EventReason::RekeyOverdue, "Observe", current));
     }
     if let Some(current) = transition(CONDITION_SIGNING_KEY_READY, "False") {
         events.push(PendingEvent::from_condition(
@@ -183,11 +157,7 @@ fn push_failure_events(
     if let Some(current) = transition(CONDITION_STALLED, "True")
         .filter(|current| !policy_message.contains(&current.message))
     {
-        events.push(PendingEvent::from_condition(
-            EventReason::GroupStalled,
-            "Apply",
-            current,
-        ));
+        events.push(PendingEvent::from_condition(EventReason::GroupStalled, "Apply", current));
     }
 }
 
@@ -221,12 +191,7 @@ mod tests {
         ];
         let failures = [
             ConditionUpdate::new(CONDITION_KEYS_CURRENT, false, "RekeyOverdue", "late"),
-            ConditionUpdate::new(
-                CONDITION_SIGNING_KEY_READY,
-                false,
-                "SecretNotFound",
-                "no Secret",
-            ),
+            ConditionUpdate::new(CONDITION_SIGNING_KEY_READY, false, "SecretNotFound", "no Secret"),
             ConditionUpdate::new(CONDITION_STALLED, true, "QuotaExceeded", "used: 7"),
         ];
         let expected = [
@@ -251,17 +216,9 @@ mod tests {
                 "GroupNotFound",
                 "spec: no group",
             ),
-            ConditionUpdate::new(
-                CONDITION_STALLED,
-                true,
-                "InvalidReference",
-                "spec: no group",
-            ),
+            ConditionUpdate::new(CONDITION_STALLED, true, "InvalidReference", "spec: no group"),
         ];
         let note = "GroupNotFound: spec: no group".to_owned();
-        assert_eq!(
-            emitted_events(&[], &rejected),
-            [(EventReason::PolicyRejected, note)]
-        );
+        assert_eq!(emitted_events(&[], &rejected), [(EventReason::PolicyRejected, note)]);
     }
 }

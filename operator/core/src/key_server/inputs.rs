@@ -148,16 +148,9 @@ impl KeyServerInputs {
             namespace,
             group: name_or_empty(&owner.metadata),
             uid: owner.metadata.uid.clone().unwrap_or_default(),
-            replicas: in_range(
-                "spec.keyServers.replicas",
-                key_servers.replicas,
-                MAX_REPLICAS,
-            )?,
+            replicas: in_range("spec.keyServers.replicas", key_servers.replicas, MAX_REPLICAS)?,
             priorities: election_priorities(&key_servers),
-            image: key_servers
-                .image
-                .clone()
-                .unwrap_or_else(|| defaults.image.clone()),
+            image: key_servers.image.clone().unwrap_or_else(|| defaults.image.clone()),
             image_pull_policy: match key_servers.image {
                 Some(_) => "IfNotPresent".to_owned(),
                 None => defaults.image_pull_policy.clone(),
@@ -212,10 +205,7 @@ pub fn find_groups_sharing_key_servers<'a>(
     candidates.sort_by_cached_key(|group| creation_order_key(&group.metadata));
     let (mut accepted, mut rejected) = (vec![host], Vec::new());
     for guest in candidates {
-        match accepted
-            .iter()
-            .try_for_each(|first| check_compatible_authentication(first, guest))
-        {
+        match accepted.iter().try_for_each(|first| check_compatible_authentication(first, guest)) {
             Ok(()) => accepted.push(guest),
             Err(rejection) => rejected.push(rejection),
         }
@@ -234,10 +224,9 @@ fn check_compatible_authentication(
         Err(candidate.reject(field, RejectionReason::InvalidReference, message))
     };
     let first_name = name_or_empty(&first.metadata);
-    if let (Some(own), Some(theirs)) = (
-        pre_shared_key_secret(candidate),
-        pre_shared_key_secret(first),
-    ) && own != theirs
+    if let (Some(own), Some(theirs)) =
+        (pre_shared_key_secret(candidate), pre_shared_key_secret(first))
+        && own != theirs
     {
         let message = format!(
             "must be `{theirs}`, the Secret of `{first_name}`: key servers have one key for each identity"

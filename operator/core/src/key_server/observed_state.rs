@@ -123,16 +123,9 @@ impl ObservedKeyServers {
     ) -> Self {
         let pods = pods.into_iter().filter_map(|pod| {
             let name = pod.metadata.name.as_deref()?;
-            Some((
-                names::parse_pod_ordinal(group, name)?,
-                ObservedKeyServerPod::new(pod),
-            ))
+            Some((names::parse_pod_ordinal(group, name)?, ObservedKeyServerPod::new(pod)))
         });
-        Self {
-            set: set.map(ObservedStatefulSet::new),
-            pods: pods.collect(),
-            servers,
-        }
+        Self { set: set.map(ObservedStatefulSet::new), pods: pods.collect(), servers }
     }
 
     /// Returns the pod ordinal and status of the primary (Raft leader).
@@ -149,10 +142,7 @@ impl ObservedKeyServers {
             };
             self.servers.values().filter(rejects).count()
         };
-        let primaries = self
-            .servers
-            .iter()
-            .map(|(ordinal, status)| (*ordinal, status));
+        let primaries = self.servers.iter().map(|(ordinal, status)| (*ordinal, status));
         primaries
             .filter(|(_, status)| status.role == ServerRole::Primary)
             .max_by_key(|(_, status)| (Reverse(rejection_count(&status.name)), status.term))
@@ -300,19 +290,13 @@ fn find_pod_startup_problem(status: &PodStatus) -> Option<PodProblem> {
         // scheduler reports both as `PodScheduled=False`.
         let lowercase = message.to_ascii_lowercase();
         let storage_keywords = ["persistentvolume", "volume binding", "storageclass"];
-        return Some(
-            if storage_keywords.iter().any(|word| lowercase.contains(word)) {
-                PodProblem::WaitingForStorage(message)
-            } else {
-                PodProblem::Unschedulable(message)
-            },
-        );
+        return Some(if storage_keywords.iter().any(|word| lowercase.contains(word)) {
+            PodProblem::WaitingForStorage(message)
+        } else {
+            PodProblem::Unschedulable(message)
+        });
     }
-    let waiting = first_container_status(status)?
-        .state
-        .as_ref()?
-        .waiting
-        .as_ref()?;
+    let waiting = first_container_status(status)?.state.as_ref()?.waiting.as_ref()?;
     let reason = waiting.reason.clone().unwrap_or_default();
     if ["ContainerCreating", "PodInitializing"].contains(&reason.as_str()) {
         return None;

@@ -47,11 +47,10 @@ impl ConflictingObject {
         let group = self.group.as_deref().unwrap_or_default();
         match self.kind.as_str() {
             "PodDisruptionBudget" => true,
-            "Secret" => [
-                names::admin_secret_name(group),
-                names::read_only_client_secret_name(group),
-            ]
-            .contains(&self.name),
+            "Secret" => {
+                [names::admin_secret_name(group), names::read_only_client_secret_name(group)]
+                    .contains(&self.name)
+            }
             "Service" => self.name == names::registration_service_name(group),
             _ => false,
         }
@@ -88,10 +87,7 @@ pub fn format_name_conflicts(conflicts: &[ConflictingObject]) -> String {
 /// Returns whether the operator owns an existing object. Compares the object's labels and
 /// controller reference with the desired metadata.
 pub fn is_owned_by_operator(desired: &ObjectMeta, existing: &ObjectMeta) -> bool {
-    let (ours, theirs) = (
-        find_controller_reference(desired),
-        find_controller_reference(existing),
-    );
+    let (ours, theirs) = (find_controller_reference(desired), find_controller_reference(existing));
     if let (Some(ours), Some(theirs)) = (ours, theirs)
         && ours.uid == theirs.uid
     {
@@ -118,10 +114,7 @@ pub fn merge_owner_references(
         owners.all(|owner| owner.uid != earlier.uid)
     });
     if let Some(earlier) = earlier {
-        owners.push(OwnerReference {
-            controller: Some(false),
-            ..earlier.clone()
-        });
+        owners.push(OwnerReference { controller: Some(false), ..earlier.clone() });
     }
     Some(owners)
 }

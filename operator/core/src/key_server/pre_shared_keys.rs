@@ -39,14 +39,11 @@ pub fn render_psk_file(
     }
     // Allocate the full capacity up front, because reallocation would leave unzeroized copies of
     // the keys.
-    let capacity = entries
-        .iter()
-        .map(|(entry, key)| entry.len() + key.len() + 256);
+    let capacity = entries.iter().map(|(entry, key)| entry.len() + key.len() + 256);
     let mut file = Zeroizing::new(String::with_capacity(capacity.sum()));
     // Write the wildcard identity for pods last, so that exact identities take precedence.
-    let (pods, named): (Vec<_>, Vec<_>) = entries
-        .iter()
-        .partition(|(entry, _)| *entry == POD_PSK_SECRET_ENTRY);
+    let (pods, named): (Vec<_>, Vec<_>) =
+        entries.iter().partition(|(entry, _)| *entry == POD_PSK_SECRET_ENTRY);
     for (entry, key) in named.into_iter().chain(pods) {
         let identity = if entry == POD_PSK_SECRET_ENTRY {
             crds::pod::identity("*", namespace)
@@ -86,9 +83,7 @@ mod tests {
 
     fn entries(pairs: &[(&str, &str)]) -> BTreeMap<String, Vec<u8>> {
         let pairs = pairs.iter();
-        pairs
-            .map(|(entry, key)| ((*entry).to_owned(), key.as_bytes().to_vec()))
-            .collect()
+        pairs.map(|(entry, key)| ((*entry).to_owned(), key.as_bytes().to_vec())).collect()
     }
 
     #[test]
@@ -97,10 +92,7 @@ mod tests {
         let file = render_psk_file(
             "psk",
             "wan",
-            &entries(&[
-                ("key", &format!("{digits}\n")),
-                ("gw-1.example.com", digits),
-            ]),
+            &entries(&[("key", &format!("{digits}\n")), ("gw-1.example.com", digits)]),
         );
         assert_eq!(
             file.as_ref().map(|file| file.as_str()),
@@ -112,11 +104,7 @@ mod tests {
 
     #[test]
     fn error_names_invalid_entry_without_leaking_its_value() {
-        for key in [
-            "",
-            "0011",
-            "secret passphrase that is long enough to be one",
-        ] {
+        for key in ["", "0011", "secret passphrase that is long enough to be one"] {
             let error = render_psk_file("psk", "wan", &entries(&[("key", key)]))
                 .expect_err("the key is invalid");
             let text = error.to_string();

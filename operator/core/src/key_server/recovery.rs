@@ -73,9 +73,7 @@ mod tests {
                 replicas: servers.len(),
                 ..ObservedStatefulSet::default()
             }),
-            servers: responses
-                .filter_map(|(ordinal, status)| Some((ordinal, status?)))
-                .collect(),
+            servers: responses.filter_map(|(ordinal, status)| Some((ordinal, status?))).collect(),
             ..ObservedKeyServers::default()
         };
         plan_recovery(&goal, &observed)
@@ -91,10 +89,8 @@ mod tests {
 
     #[test]
     fn never_recovers_on_silence_or_beside_a_primary() {
-        let secondary = survivor(3, 9).map(|status| ServerStatus {
-            role: ServerRole::Secondary,
-            ..status
-        });
+        let secondary =
+            survivor(3, 9).map(|status| ServerStatus { role: ServerRole::Secondary, ..status });
         for servers in [
             [survivor(3, 9), None, None],
             [survivor(3, 9), empty(), None],
@@ -108,10 +104,8 @@ mod tests {
 
     #[test]
     fn empties_a_key_server_that_no_leader_finishes_adding() {
-        let half_added = survivor(3, 1).map(|status| ServerStatus {
-            is_being_added: true,
-            ..status
-        });
+        let half_added =
+            survivor(3, 1).map(|status| ServerStatus { is_being_added: true, ..status });
         let servers = [survivor(3, 9), empty(), half_added];
         assert_eq!(plan(false, &servers), None);
         assert_eq!(plan(true, &servers), Some(Empty(2)));

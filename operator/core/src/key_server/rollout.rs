@@ -99,20 +99,12 @@ pub fn plan_rollout(group: &str, goal: &RolloutGoal, observed: &ObservedKeyServe
     if set.replicas > goal.replicas {
         return plan_scale_down(goal, set.replicas, cluster.as_ref(), bootstrapped);
     }
-    let steady = |step| RolloutPlan {
-        replicas: goal.replicas,
-        step,
-    };
+    let steady = |step| RolloutPlan { replicas: goal.replicas, step };
     let is_current = set.template_hash.as_ref() == Some(&goal.template_hash);
     if set.replicas < goal.replicas || !set.generation_observed || !is_current {
         return steady(RolloutStep::Wait(WaitReason::StatefulSet));
     }
-    steady(plan_pod_replacement(
-        goal,
-        observed,
-        cluster.as_ref(),
-        bootstrapped,
-    ))
+    steady(plan_pod_replacement(goal, observed, cluster.as_ref(), bootstrapped))
 }
 
 /// Removes the key server with the highest ordinal, first from the Raft cluster and then from the
@@ -124,10 +116,7 @@ fn plan_scale_down(
     bootstrapped: bool,
 ) -> RolloutPlan {
     let last = current_replicas.saturating_sub(1);
-    let keep_replicas = |step| RolloutPlan {
-        replicas: current_replicas,
-        step,
-    };
+    let keep_replicas = |step| RolloutPlan { replicas: current_replicas, step };
     let Some(cluster) = cluster else {
         if bootstrapped {
             return keep_replicas(RolloutStep::Wait(WaitReason::Primary));
@@ -184,18 +173,14 @@ fn plan_pod_replacement(
         uid: pod.uid.clone(),
     };
     // First replace outdated pods that are not running, because this cannot reduce availability.
-    if let Some((ordinal, pod)) = pods
-        .iter()
-        .find(|(_, pod)| is_outdated(pod) && pod.state == PodState::NotRunning)
+    if let Some((ordinal, pod)) =
+        pods.iter().find(|(_, pod)| is_outdated(pod) && pod.state == PodState::NotRunning)
     {
         return step(*ordinal, pod);
     }
     let unready = pods.iter().find(|(_, pod)| pod.state != PodState::Ready);
-    let outdated: Vec<usize> = pods
-        .iter()
-        .filter(|(_, pod)| is_outdated(pod))
-        .map(|(ordinal, _)| *ordinal)
-        .collect();
+    let outdated: Vec<usize> =
+        pods.iter().filter(|(_, pod)| is_outdated(pod)).map(|(ordinal, _)| *ordinal).collect();
     if outdated.is_empty() {
         return match (unready, cluster) {
             (Some((ordinal, _)), _) => RolloutStep::Wait(WaitReason::Ready(*ordinal)),
@@ -247,8 +232,7 @@ fn plan_pod_replacement(
     if cluster.primary == Some(next) && !single_voter {
         return plan_leader_transfer(cluster, next);
     }
-    pods.get(&next)
-        .map_or(RolloutStep::Done, |pod| step(next, pod))
+    pods.get(&next).map_or(RolloutStep::Done, |pod| step(next, pod))
 }
 
 /// Selects the next outdated pod to replace. Unready pods come first, then Raft learners,
@@ -259,12 +243,8 @@ fn select_pod_to_replace(
     cluster: &RaftCluster,
 ) -> Option<usize> {
     let rank = |ordinal: &usize| {
-        let ready = pods
-            .get(ordinal)
-            .is_some_and(|pod| pod.state == PodState::Ready);
-        let is_voter = cluster
-            .voters()
-            .any(|voter| voter.ordinal == Some(*ordinal));
+        let ready = pods.get(ordinal).is_some_and(|pod| pod.state == PodState::Ready);
+        let is_voter = cluster.voters().any(|voter| voter.ordinal == Some(*ordinal));
         let is_primary = cluster.primary == Some(*ordinal);
         (ready, is_primary, is_voter, std::cmp::Reverse(*ordinal))
     };
@@ -277,10 +257,7 @@ fn select_pod_to_replace(
 fn find_server_missing_from_raft(goal: &RolloutGoal, cluster: &RaftCluster) -> Option<usize> {
     (0..goal.replicas).find(|ordinal| {
         let members = cluster.members.iter();
-        members
-            .filter(|member| member.ordinal == Some(*ordinal))
-            .count()
-            != 1
+        members.filter(|member| member.ordinal == Some(*ordinal)).count() != 1
     })
 }
 

@@ -103,11 +103,7 @@ pub fn compute_status_with_conditions(
             None => previous.keys,
         },
         signing_key: match key_server_view.and_then(|view| view.signing_key.as_ref()) {
-            Some(key) => Some(build_signing_key_status(
-                key,
-                previous.signing_key.as_ref(),
-                &now,
-            )),
+            Some(key) => Some(build_signing_key_status(key, previous.signing_key.as_ref(), &now)),
             None => previous.signing_key,
         },
         pod_selectors: inputs.pod_selectors.clone(),
@@ -150,9 +146,7 @@ fn raft_cluster_id_and_loss_count(
         .into_iter()
         .flat_map(|observed| observed.servers.values())
         .filter_map(|server| server.formation.as_ref());
-    let served = inputs
-        .group_status_from_primary()
-        .is_some_and(|view| view.signing_key.is_some());
+    let served = inputs.group_status_from_primary().is_some_and(|view| view.signing_key.is_some());
     if !served || reported.any(|reported| known_id.as_ref() == Some(reported)) {
         return (known_id, lost);
     }
@@ -306,8 +300,7 @@ fn build_keys_status(view: &GroupStatus, previous: Option<&KeysStatus>, now: &Ti
             let acknowledged = last.acknowledged?;
             // Omit the number of member acknowledgements while the rekey is in progress, because
             // the number changes constantly.
-            last.complete
-                .then(|| format!("{acknowledged}/{}", last.addressed))
+            last.complete.then(|| format!("{acknowledged}/{}", last.addressed))
         }),
     }
 }
@@ -341,11 +334,7 @@ pub fn truncate_rekey_annotation(value: &str) -> String {
     }
     let suffix = format!("… {}", fingerprint::hash_hex(value));
     let prefix_len = MAX_REKEY_REQUEST_LEN.saturating_sub(suffix.chars().count());
-    value
-        .chars()
-        .take(prefix_len)
-        .chain(suffix.chars())
-        .collect()
+    value.chars().take(prefix_len).chain(suffix.chars()).collect()
 }
 
 fn build_signing_key_status(
@@ -356,11 +345,7 @@ fn build_signing_key_status(
     let known = previous.filter(|previous| previous.fingerprint == key.fingerprint);
     SigningKeyStatus {
         fingerprint: key.fingerprint.clone(),
-        bits: if key.algorithm.starts_with("RSA") {
-            3072
-        } else {
-            256
-        },
+        bits: if key.algorithm.starts_with("RSA") { 3072 } else { 256 },
         created_time: known.map_or_else(|| Some(now.clone()), |known| known.created_time.clone()),
     }
 }
@@ -374,7 +359,5 @@ fn saturating_i32(count: impl TryInto<i32>) -> i32 {
 /// exactly.
 fn saturating_json_int(count: u64) -> i64 {
     const MAX_SAFE_INTEGER: i64 = (1 << 53) - 1;
-    i64::try_from(count)
-        .unwrap_or(MAX_SAFE_INTEGER)
-        .min(MAX_SAFE_INTEGER)
+    i64::try_from(count).unwrap_or(MAX_SAFE_INTEGER).min(MAX_SAFE_INTEGER)
 }

@@ -78,9 +78,8 @@ pub fn find_undersized_claims<'a>(
 
 /// Parses a Kubernetes quantity into milli-units, rounding up. Returns `None` if `text` is invalid.
 fn parse_milli_quantity(text: &str) -> Option<u128> {
-    let end = text
-        .find(|letter: char| !letter.is_ascii_digit() && letter != '.')
-        .unwrap_or(text.len());
+    let end =
+        text.find(|letter: char| !letter.is_ascii_digit() && letter != '.').unwrap_or(text.len());
     let (digits, suffix) = text.split_at_checked(end)?;
     let (whole, fraction) = digits.split_once('.').unwrap_or((digits, ""));
     let thousandths: u128 = match suffix {
@@ -143,26 +142,17 @@ mod tests {
             next_expansion_step("2Gi", &grown, Some(&stateful_set("1Gi"))),
             VolumeExpansionStep::Recreate
         );
-        assert_eq!(
-            find_undersized_claims("2Gi", &grown).collect::<Vec<_>>(),
-            ["a"]
-        );
+        assert_eq!(find_undersized_claims("2Gi", &grown).collect::<Vec<_>>(), ["a"]);
         assert_eq!(
             next_expansion_step("2Gi", &grown, Some(&stateful_set("2Gi"))),
             VolumeExpansionStep::Done
         );
-        assert_eq!(
-            next_expansion_step("2Gi", &[], None),
-            VolumeExpansionStep::Done
-        );
+        assert_eq!(next_expansion_step("2Gi", &[], None), VolumeExpansionStep::Done);
     }
 
     #[test]
     fn waits_for_unbound_claim_while_expanding_others() {
-        let unbound = ObservedVolumeClaim {
-            capacity: None,
-            ..claim("b", "1Gi", "1Gi")
-        };
+        let unbound = ObservedVolumeClaim { capacity: None, ..claim("b", "1Gi", "1Gi") };
         let small = [claim("a", "1Gi", "1Gi"), unbound.clone()];
         assert_eq!(
             next_expansion_step("2Gi", &small, Some(&stateful_set("1Gi"))),
@@ -177,14 +167,8 @@ mod tests {
 
     #[test]
     fn waits_while_stateful_set_is_deleted() {
-        let terminating = ObservedStatefulSet {
-            deleting: true,
-            ..stateful_set("1Gi")
-        };
-        assert_eq!(
-            next_expansion_step("2Gi", &[], Some(&terminating)),
-            VolumeExpansionStep::Wait
-        );
+        let terminating = ObservedStatefulSet { deleting: true, ..stateful_set("1Gi") };
+        assert_eq!(next_expansion_step("2Gi", &[], Some(&terminating)), VolumeExpansionStep::Wait);
     }
 
     #[test]

@@ -16,9 +16,7 @@ pub fn collect_group_warnings(group: &GetVpnGroup, members: usize) -> Vec<String
         .chain(key_servers.and_then(build_two_replicas_warning))
         .chain(build_request_limit_warning(&spec.registration, members))
         .chain(build_unused_lifetimes_warning(&spec.registration))
-        .chain(crate::resources::ignored_fields::with_external_key_servers(
-            spec,
-        ))
+        .chain(crate::resources::ignored_fields::with_external_key_servers(spec))
         .collect()
 }
 

@@ -54,10 +54,8 @@ pub fn build_group(parent: &GetVpnGroup, link: &LinkStatus) -> Value {
 /// Builds the SecurityAssociation of a link's `group`. Members supply the networks.
 pub fn build_association(group: &GetVpnGroup) -> Value {
     let mut manifest = build_manifest("SecurityAssociation", group, &group.name_any());
-    let rule = TrafficRule {
-        between: Some(Between::Members),
-        ..TrafficRule::new("link", Action::Permit)
-    };
+    let rule =
+        TrafficRule { between: Some(Between::Members), ..TrafficRule::new("link", Action::Permit) };
     manifest["spec"] = json!({
         "groupRef": { "name": group.name_any() },
         "order": 100,
@@ -113,9 +111,7 @@ impl Access {
     }
 
     pub fn allows(&self, identity: &str) -> bool {
-        self.suffixes
-            .iter()
-            .any(|suffix| identity.ends_with(suffix))
+        self.suffixes.iter().any(|suffix| identity.ends_with(suffix))
     }
 
     pub fn restrict(&self, authorization: &mut Authorization) {

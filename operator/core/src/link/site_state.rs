@@ -84,10 +84,9 @@ impl SiteState {
         if self.ca_bundle.len() > MAX_PEM_LEN {
             self.ca_bundle.clear();
         }
-        for (addresses, max) in [
-            (&mut self.operators, MAX_OPERATORS),
-            (&mut self.probe_targets, MAX_PROBE_TARGETS),
-        ] {
+        for (addresses, max) in
+            [(&mut self.operators, MAX_OPERATORS), (&mut self.probe_targets, MAX_PROBE_TARGETS)]
+        {
             addresses.retain(|address| scope.is_remote(*address));
             addresses.truncate(max);
         }

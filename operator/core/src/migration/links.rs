@@ -24,10 +24,6 @@ pub(crate) fn describe_service(flow: &Flow) -> String {
 
 /// Returns whether a `bypass` covers all traffic with `peer`, which therefore need not be a member.
 pub(crate) fn has_only_exceptions(report: &TrafficReport, peer: IpAddr) -> bool {
-    let mut flows = report
-        .flows
-        .iter()
-        .filter(|(flow, _)| flow.peer == peer)
-        .peekable();
+    let mut flows = report.flows.iter().filter(|(flow, _)| flow.peer == peer).peekable();
     flows.peek().is_some() && flows.all(|(flow, _)| flow.reason == ExposureReason::Exception)
 }

@@ -31,11 +31,7 @@ pub fn target_step(group: &GetVpnGroup) -> MigrationStep {
 
 /// Returns the group's `status.migration`, or `None` if `spec.migration` is not set.
 pub fn migration_status(group: &GetVpnGroup) -> Option<&MigrationStatus> {
-    group
-        .spec
-        .migration
-        .as_ref()
-        .and(group.status.as_ref()?.migration.as_ref())
+    group.spec.migration.as_ref().and(group.status.as_ref()?.migration.as_ref())
 }
 
 /// Returns the initial status of a group's migration to encryption, or `None` if the policy has no
@@ -48,10 +44,7 @@ pub fn initial_status(
     group: &GetVpnGroup,
     policy: &GroupPolicy,
 ) -> Option<MigrationStatus> {
-    let mut permits = policy
-        .rules()
-        .filter(|it| it.action == Action::Permit)
-        .peekable();
+    let mut permits = policy.rules().filter(|it| it.action == Action::Permit).peekable();
     permits.peek()?;
     let before = group.status.as_ref().and_then(|it| it.policy.as_ref());
     let is_new = before.is_none_or(|it| it.permit_rules == 0);
@@ -68,10 +61,8 @@ pub fn apply_step_to_policy(policy: &mut GroupPolicy, step: MigrationStep) {
         MigrationStep::InboundOnly => policy::Direction::ReceiveOnly,
         _ => policy::Direction::Both,
     };
-    if let Some(first) = policy
-        .security_associations
-        .first_mut()
-        .filter(|_| step < MigrationStep::Bidirectional)
+    if let Some(first) =
+        policy.security_associations.first_mut().filter(|_| step < MigrationStep::Bidirectional)
     {
         let rule = Rule {
             name: "implicit.migration".to_owned(),
@@ -179,15 +170,10 @@ pub fn build_group_conditions(
     members: &[&GroupMember],
 ) -> Vec<ConditionUpdate> {
     let mut updates = super::build_migration_conditions(status);
-    if let Some(migrated) = updates
-        .first()
-        .filter(|it| it.status == ConditionStatus::False)
-        .cloned()
+    if let Some(migrated) =
+        updates.first().filter(|it| it.status == ConditionStatus::False).cloned()
     {
-        updates.push(ConditionUpdate {
-            kind: CONDITION_READY,
-            ..migrated
-        });
+        updates.push(ConditionUpdate { kind: CONDITION_READY, ..migrated });
         return updates;
     }
     let is_pending = |member: &GroupMember| {
@@ -200,12 +186,9 @@ pub fn build_group_conditions(
         })
     };
     match describe_matching_members("GroupMembers are migrating", members, is_pending) {
-        Some(message) => vec![ConditionUpdate::new(
-            CONDITION_MIGRATED,
-            false,
-            REASON_MIGRATING,
-            message,
-        )],
+        Some(message) => {
+            vec![ConditionUpdate::new(CONDITION_MIGRATED, false, REASON_MIGRATING, message)]
+        }
         None => updates,
     }
 }

@@ -190,12 +190,7 @@ impl PluginPolicies {
             );
             (REASON_UNKNOWN_RESOURCES, message)
         };
-        Some(ConditionUpdate::new(
-            CONDITION_PLUGIN_POLICIES,
-            true,
-            reason,
-            message,
-        ))
+        Some(ConditionUpdate::new(CONDITION_PLUGIN_POLICIES, true, reason, message))
     }
 
     /// Returns whether the cluster has an opening of `group` that includes `namespace`.

@@ -55,11 +55,7 @@ pub fn target_step(group: &GetVpnGroup, member: &GroupMember) -> MigrationStep {
         MemberDirection::InboundOptional => InboundOptional,
         MemberDirection::Bidirectional => Bidirectional,
     };
-    if step == Bidirectional && member.spec.outsiders == Outsiders::Deny {
-        Strict
-    } else {
-        step
-    }
+    if step == Bidirectional && member.spec.outsiders == Outsiders::Deny { Strict } else { step }
 }
 
 /// Returns the `direction` for the pods' configuration. This is normally the GroupMember's
@@ -183,10 +179,7 @@ impl MemberMigrationInputs<'_> {
         let running = running.filter(|it| !(skips_new && is_new(it)));
         let uids: BTreeSet<&str> = running.map(|it| it.uid.as_str()).collect();
         let states = self.roster.iter().filter(|it| uids.contains(it.uid));
-        OwnPods {
-            states: states.collect(),
-            uids,
-        }
+        OwnPods { states: states.collect(), uids }
     }
 
     fn find_blockers(&self, own: &OwnPods<'_>, findings: &Findings<'_>) -> MigrationBlockers {
@@ -247,20 +240,12 @@ impl MemberMigrationInputs<'_> {
                 .or_else(|| findings.own.describe_pending_probes())
                 .or(watching);
         }
-        let all = [
-            plugin_policies,
-            breakage,
-            self.describe_other_namespaces(findings),
-        ];
+        let all = [plugin_policies, breakage, self.describe_other_namespaces(findings)];
         let failures = Vec::from_iter(all.into_iter().flatten());
-        Some(
-            starting
-                .or(watching)
-                .unwrap_or_else(|| match failures.is_empty() {
-                    true => REHEARSAL_PASSED_MESSAGE.to_owned(),
-                    false => format!("{REHEARSAL_FAILED_PREFIX}{}", failures.join("; ")),
-                }),
-        )
+        Some(starting.or(watching).unwrap_or_else(|| match failures.is_empty() {
+            true => REHEARSAL_PASSED_MESSAGE.to_owned(),
+            false => format!("{REHEARSAL_FAILED_PREFIX}{}", failures.join("; ")),
+        }))
     }
 
     /// Returns why the condition `Migrated` would be wrong at the last step.
@@ -318,9 +303,7 @@ impl MemberMigrationInputs<'_> {
     fn describe_stale_endpoints(&self) -> Option<String> {
         format_problem_and_affected_objects(
             "Services still list deleted pods; check kube-controller-manager",
-            self.stale_endpoints
-                .iter()
-                .map(|address| format!("`{address}`")),
+            self.stale_endpoints.iter().map(|address| format!("`{address}`")),
         )
     }
 
@@ -346,11 +329,7 @@ impl MemberMigrationInputs<'_> {
     }
 
     fn namespace(&self) -> &str {
-        self.controller
-            .object
-            .namespace
-            .as_deref()
-            .unwrap_or_default()
+        self.controller.object.namespace.as_deref().unwrap_or_default()
     }
 
     /// Formats a pod for a status message. Pods of other namespaces are shown by address, so that
@@ -376,8 +355,7 @@ impl MemberMigrationInputs<'_> {
         predicate: impl Fn(&TrafficReport) -> bool,
     ) -> Option<String> {
         let unconfirmed = pods.iter().filter(|pod| {
-            !pod.report
-                .is_some_and(|(it, age)| age <= MAX_REPORT_AGE && predicate(it))
+            !pod.report.is_some_and(|(it, age)| age <= MAX_REPORT_AGE && predicate(it))
         });
         format_problem_and_affected_objects(
             description,
@@ -392,10 +370,7 @@ impl MemberMigrationInputs<'_> {
     ) -> Option<String> {
         let step = self.status.step;
         if own.states.len() < own.uids.len()
-            || own
-                .states
-                .iter()
-                .any(|it| it.step != step.min(Bidirectional))
+            || own.states.iter().any(|it| it.step != step.min(Bidirectional))
         {
             return Some("the migration step has not been published to the members yet".to_owned());
         }
@@ -428,10 +403,7 @@ impl MemberMigrationInputs<'_> {
         if networks::migration_status(self.group).is_some_and(|it| it.from.is_some()) {
             return Some("the group's CIDR-based rules must migrate first".to_owned());
         }
-        let first = self
-            .members_migrating_to_encryption()
-            .map(|(_, wave, _)| wave)
-            .min()?;
+        let first = self.members_migrating_to_encryption().map(|(_, wave, _)| wave).min()?;
         (first < self.controller.spec.wave(self.namespace()))
             .then(|| format!("wave {first} is not complete"))
     }
@@ -450,10 +422,7 @@ impl MemberMigrationInputs<'_> {
                     == (FlowDirection::Inbound, ExposureReason::Outsider)
         });
         let peers = sorted_unique(recent.map(|(flow, _)| format!("`{}`", flow.peer)));
-        let is_early = reports()
-            .map(|it| it.observed_seconds)
-            .max()
-            .is_some_and(|it| it < hold);
+        let is_early = reports().map(|it| it.observed_seconds).max().is_some_and(|it| it < hold);
         let connecting = format_problem_and_affected_objects(
             "outsiders still connect; see `kubectl getvpn exposure --if-strict`",
             peers,

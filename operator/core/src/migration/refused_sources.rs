@@ -38,8 +38,7 @@ pub fn list_refused_sources(
     if !is_enforcing || has_exceptions {
         return BTreeSet::new();
     }
-    let covering = rules
-        .iter()
-        .filter(|rule| rule.protocol.is_none() && rule.destination.contains(&address));
+    let covering =
+        rules.iter().filter(|rule| rule.protocol.is_none() && rule.destination.contains(&address));
     covering.map(|rule| rule.source).collect()
 }

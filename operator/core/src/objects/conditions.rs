@@ -66,12 +66,7 @@ impl ConditionUpdate {
         reason: &'static str,
         message: impl Into<String>,
     ) -> Self {
-        Self {
-            kind,
-            status: status.into(),
-            reason,
-            message: message.into(),
-        }
+        Self { kind, status: status.into(), reason, message: message.into() }
     }
 }
 
@@ -111,11 +106,7 @@ fn truncate_message(message: &str) -> String {
         return message.to_owned();
     }
     let kept = MAX_CONDITION_MESSAGE_LEN - TRUNCATION_SUFFIX.chars().count();
-    message
-        .chars()
-        .take(kept)
-        .chain(TRUNCATION_SUFFIX.chars())
-        .collect()
+    message.chars().take(kept).chain(TRUNCATION_SUFFIX.chars()).collect()
 }
 
 pub fn find_condition<'a>(conditions: &'a [Condition], kind: &str) -> Option<&'a Condition> {
@@ -173,32 +164,19 @@ mod tests {
         assert!(long.starts_with(&message[..1_000]) && message.ends_with("(cut)"));
         let exact: String = long.chars().rev().take(MAX_CONDITION_MESSAGE_LEN).collect();
         let update = ConditionUpdate::new(CONDITION_READY, true, "Ready", exact.as_str());
-        assert_eq!(
-            build_conditions(&[update], &[], 1, &time_at(10))[0].message,
-            exact
-        );
+        assert_eq!(build_conditions(&[update], &[], 1, &time_at(10))[0].message, exact);
     }
 
     #[test]
     fn transition_time_changes_only_with_status() {
         let first = build_conditions(
-            &[ConditionUpdate::new(
-                CONDITION_READY,
-                false,
-                "Provisioning",
-                "starting",
-            )],
+            &[ConditionUpdate::new(CONDITION_READY, false, "Provisioning", "starting")],
             &[],
             1,
             &time_at(10),
         );
         let same = build_conditions(
-            &[ConditionUpdate::new(
-                CONDITION_READY,
-                false,
-                "QuorumLost",
-                "gone",
-            )],
+            &[ConditionUpdate::new(CONDITION_READY, false, "QuorumLost", "gone")],
             &first,
             2,
             &time_at(20),

@@ -80,9 +80,7 @@ impl<K: Resource> Resource for Decoded<K> {
     }
 
     fn meta_mut(&mut self) -> &mut ObjectMeta {
-        self.0
-            .as_mut()
-            .map_or_else(|it| &mut it.metadata, K::meta_mut)
+        self.0.as_mut().map_or_else(|it| &mut it.metadata, K::meta_mut)
     }
 }
 
@@ -103,9 +101,6 @@ mod tests {
         let [first, second]: [Decoded<Service>; 2] = serde_json::from_value(list).expect("a list");
         assert_eq!(first.0.expect("decoded").metadata.managed_fields, None);
         let error = second.0.expect_err("out of range").to_string();
-        assert!(
-            error.starts_with("cannot decode Service shop/b: "),
-            "{error}"
-        );
+        assert!(error.starts_with("cannot decode Service shop/b: "), "{error}");
     }
 }

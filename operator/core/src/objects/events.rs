@@ -56,11 +56,7 @@ pub struct PendingEvent {
 
 impl PendingEvent {
     pub(crate) fn new(reason: EventReason, action: &'static str, note: String) -> Self {
-        Self {
-            reason,
-            action,
-            note,
-        }
+        Self { reason, action, note }
     }
 
     /// Creates an event whose note is the reason and message of `condition`.

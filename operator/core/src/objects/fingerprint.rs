@@ -20,9 +20,8 @@ pub fn hash_u64(content: &(impl Serialize + ?Sized)) -> u64 {
     const FNV_OFFSET_BASIS: u64 = 0xcbf2_9ce4_8422_2325;
     const FNV_PRIME: u64 = 0x0000_0100_0000_01b3;
     let json = serde_json::to_vec(content).expect("our types have only string keys");
-    json.iter().fold(FNV_OFFSET_BASIS, |hash, byte| {
-        (hash ^ u64::from(*byte)).wrapping_mul(FNV_PRIME)
-    })
+    json.iter()
+        .fold(FNV_OFFSET_BASIS, |hash, byte| (hash ^ u64::from(*byte)).wrapping_mul(FNV_PRIME))
 }
 
 /// The API server chooses UIDs at random, so a tenant cannot cause a collision.
@@ -37,11 +36,9 @@ mod tests {
         // FNV-1a of the three bytes `"a"` computed by hand from its definition: offset basis, then
         // xor and multiply.
         let bytes = [0x22_u8, 0x61, 0x22];
-        let expected = bytes
-            .iter()
-            .fold(14_695_981_039_346_656_037_u64, |hash, byte| {
-                (hash ^ u64::from(*byte)).wrapping_mul(1_099_511_628_211)
-            });
+        let expected = bytes.iter().fold(14_695_981_039_346_656_037_u64, |hash, byte| {
+            (hash ^ u64::from(*byte)).wrapping_mul(1_099_511_628_211)
+        });
         assert_eq!(super::hash_hex("a"), format!("{expected:016x}"));
     }
 }

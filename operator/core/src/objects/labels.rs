@@ -165,11 +165,7 @@ pub const APP_NAME: (&str, &str) = ("app.kubernetes.io/name", "getvpn");
 
 /// Returns the labels that every object of `group` carries.
 pub fn for_group(group: &str) -> Labels {
-    from_pairs(&[
-        ("app.kubernetes.io/managed-by", FIELD_MANAGER),
-        APP_NAME,
-        (GROUP_LABEL, group),
-    ])
+    from_pairs(&[("app.kubernetes.io/managed-by", FIELD_MANAGER), APP_NAME, (GROUP_LABEL, group)])
 }
 
 /// Returns the labels of the operator's own objects.
@@ -190,9 +186,7 @@ pub fn contains_all(labels: &Labels, match_labels: &Labels) -> bool {
 
 pub(crate) fn from_pairs(pairs: &[(&str, &str)]) -> Labels {
     let pairs = pairs.iter();
-    pairs
-        .map(|(key, value)| ((*key).to_owned(), (*value).to_owned()))
-        .collect()
+    pairs.map(|(key, value)| ((*key).to_owned(), (*value).to_owned())).collect()
 }
 
 /// Converts the CRD's `LabelSelector` to a kube-rs `Selector`, which supports matching and

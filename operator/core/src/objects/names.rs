@@ -65,11 +65,7 @@ pub fn parse_pod_ordinal(group: &str, pod: &str) -> Option<usize> {
 /// Returns a key server's DNS name. Raft peers connect to this name, and the key server's TLS
 /// certificate is valid for it.
 pub fn key_server_dns_name(group: &str, namespace: &str, ordinal: usize) -> String {
-    format!(
-        "{}.{}",
-        key_server_pod_name(group, ordinal),
-        key_server_dns_domain(group, namespace)
-    )
+    format!("{}.{}", key_server_pod_name(group, ordinal), key_server_dns_domain(group, namespace))
 }
 
 /// Returns the DNS domain of a group's key servers.
@@ -104,10 +100,7 @@ pub fn organizational_unit(namespace: &str, group: &str) -> String {
 /// Returns the RFC 4514 certificate subject of the member with `identity`. The patterns in
 /// `authorization.subjects` are matched against this string.
 pub fn member_subject(identity: &str, namespace: &str, group: &str) -> String {
-    format!(
-        "CN={identity},OU={},O=getvpn",
-        organizational_unit(namespace, group)
-    )
+    format!("CN={identity},OU={},O=getvpn", organizational_unit(namespace, group))
 }
 
 /// Extracts the lowercase member name from an IKE identity of the form `KIND:VALUE`. For a
@@ -116,9 +109,7 @@ pub fn member_name_from_identity(listed: &str, namespace: &str, group: &str) -> 
     let value = listed.split_once(':').map_or(listed, |(_, value)| value);
     let empty_subject = member_subject("", namespace, group);
     let subject_suffix = empty_subject.trim_start_matches("CN=");
-    let name = value
-        .strip_prefix("CN=")
-        .and_then(|rest| rest.strip_suffix(subject_suffix));
+    let name = value.strip_prefix("CN=").and_then(|rest| rest.strip_suffix(subject_suffix));
     name.unwrap_or(value).to_ascii_lowercase()
 }
 
@@ -128,17 +119,8 @@ mod tests {
 
     #[test]
     fn parses_ordinal_only_for_own_pods() {
-        assert_eq!(
-            parse_pod_ordinal("voice", &key_server_pod_name("voice", 7)),
-            Some(7)
-        );
-        for other in [
-            "voice-ks-",
-            "voice-ks-x",
-            "voice-ks-07",
-            "voice-2-ks-1",
-            "ks-0",
-        ] {
+        assert_eq!(parse_pod_ordinal("voice", &key_server_pod_name("voice", 7)), Some(7));
+        for other in ["voice-ks-", "voice-ks-x", "voice-ks-07", "voice-2-ks-1", "ks-0"] {
             assert_eq!(parse_pod_ordinal("voice", other), None, "{other}");
         }
     }

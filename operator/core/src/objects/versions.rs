@@ -21,9 +21,7 @@ impl FromStr for Version {
 
     fn from_str(text: &str) -> Result<Self, ParseVersionError> {
         let core = text.split(['-', '+']).next().unwrap_or_default();
-        let mut numbers = core
-            .split('.')
-            .map(|part| part.parse().map_err(|_| ParseVersionError));
+        let mut numbers = core.split('.').map(|part| part.parse().map_err(|_| ParseVersionError));
         let mut next = || numbers.next().unwrap_or(Err(ParseVersionError));
         let version = Self(next()?, next()?, next()?);
         match numbers.next() {
@@ -48,10 +46,8 @@ pub fn describe_newer_members<'a>(
 ) -> Option<String> {
     let parse =
         |reported: ReportedVersion<'a>| Some((reported.version.parse::<Version>().ok()?, reported));
-    let (oldest, server) = key_servers
-        .into_iter()
-        .filter_map(parse)
-        .min_by_key(|(version, _)| *version)?;
+    let (oldest, server) =
+        key_servers.into_iter().filter_map(parse).min_by_key(|(version, _)| *version)?;
     let newer = members
         .into_iter()
         .filter_map(parse)
@@ -136,22 +132,12 @@ mod tests {
 
     #[test]
     fn only_members_without_roster_support_block_member_rules() {
-        let members = [
-            ("a/old", "0.1.0"),
-            ("a/new", "0.2.0-dev"),
-            ("a/unknown", ""),
-        ];
+        let members = [("a/old", "0.1.0"), ("a/new", "0.2.0-dev"), ("a/unknown", "")];
         let members = members.map(|(name, version)| ReportedVersion { name, version });
         let expected =
             "`between: Members` needs members of version 0.2.0: `a/old` (0.1.0); restart them";
-        assert_eq!(
-            describe_members_too_old_for_rule(members).as_deref(),
-            Some(expected)
-        );
-        assert_eq!(
-            describe_members_too_old_for_rule(members.into_iter().skip(1)),
-            None
-        );
+        assert_eq!(describe_members_too_old_for_rule(members).as_deref(), Some(expected));
+        assert_eq!(describe_members_too_old_for_rule(members.into_iter().skip(1)), None);
     }
 
     #[test]

@@ -43,11 +43,7 @@ impl<'a> NamespaceAdmissions<'a> {
         catalog: &'a ResourceIndex<'a>,
         recorded: impl IntoIterator<Item = (&'a GetVpnGroup, &'a Admission)>,
     ) -> Self {
-        Self {
-            namespace,
-            catalog,
-            recorded: Vec::from_iter(recorded),
-        }
+        Self { namespace, catalog, recorded: Vec::from_iter(recorded) }
     }
 
     /// Returns the GroupMembers that select the pod or have admitted it.
@@ -65,10 +61,8 @@ impl<'a> NamespaceAdmissions<'a> {
     /// Returns the GroupMembers whose settings apply to the pod. One that no longer selects the pod
     /// applies until another GroupMember of the same group does.
     pub fn configuring_members(&self, pod: &Pod) -> Vec<&'a GroupMember> {
-        let selecting = self
-            .catalog
-            .members
-            .members_for_pod(PodLabels::from_metadata(&pod.metadata));
+        let selecting =
+            self.catalog.members.members_for_pod(PodLabels::from_metadata(&pod.metadata));
         let mut members = selecting.unwrap_or_default();
         for earlier in self.group_members(pod) {
             let group = GroupKey::from_member(earlier);
@@ -91,10 +85,8 @@ impl<'a> NamespaceAdmissions<'a> {
         if !runs_member(pod) || is_finished(pod) {
             return PodAdmissions::default();
         }
-        let (mut accepted, injected) = (
-            self.group_members(pod),
-            injected_member_names(&pod.metadata),
-        );
+        let (mut accepted, injected) =
+            (self.group_members(pod), injected_member_names(&pod.metadata));
         // A pod that lost both its annotations and its labels may be in any of these groups.
         let is_unidentified = accepted.is_empty() && injected.is_empty();
         let joined = resolve_memberships(pod, &accepted, self.catalog).members;
@@ -112,10 +104,7 @@ impl<'a> NamespaceAdmissions<'a> {
             .filter(|(group, it)| covers(it) && !accepted.iter().any(|it| refers_to(it, group)))
             .map(|(group, it)| (*group, *it))
             .collect();
-        PodAdmissions {
-            accepted,
-            withdrawn,
-        }
+        PodAdmissions { accepted, withdrawn }
     }
 
     fn encrypts(&self, member: &GroupMember, group: &GetVpnGroup) -> bool {
@@ -140,10 +129,7 @@ impl<'a> NamespaceAdmissions<'a> {
     ) -> Vec<Admission> {
         let mut entries = BTreeMap::<String, Admission>::new();
         for pod in pods {
-            let PodAdmissions {
-                accepted,
-                withdrawn,
-            } = self.for_pod(pod);
+            let PodAdmissions { accepted, withdrawn } = self.for_pod(pod);
             let injected = injected_member_names(&pod.metadata);
             let mut record = |name: String, is_adopted: bool, until: Option<&Time>| {
                 let entry = entries.entry(name).or_insert_with_key(|name| Admission {
@@ -151,9 +137,7 @@ impl<'a> NamespaceAdmissions<'a> {
                     ..new_admission(self.namespace, name.clone())
                 });
                 entry.withdrawn_time.take_if(|_| until.is_none());
-                entry
-                    .adopted_pods
-                    .extend(pod.metadata.uid.clone().filter(|_| is_adopted));
+                entry.adopted_pods.extend(pod.metadata.uid.clone().filter(|_| is_adopted));
             };
             for member in accepted {
                 if refers_to(member, group) && self.encrypts(member, group) {
@@ -190,11 +174,9 @@ pub fn list_records<'a>(
     members: impl Iterator<Item = &'a GroupMember>,
 ) -> Vec<Admission> {
     match recorded {
-        Some(all) => Vec::from_iter(
-            all.iter()
-                .filter(|entry| entry.namespace == namespace)
-                .cloned(),
-        ),
+        Some(all) => {
+            Vec::from_iter(all.iter().filter(|entry| entry.namespace == namespace).cloned())
+        }
         // An older operator had the pods of all these GroupMembers on the roster.
         None => (members.filter(|member| refers_to(member, group)))
             .map(|member| new_admission(namespace, group_member_name(member)))
@@ -226,11 +208,7 @@ pub(crate) fn current_step(member: &GroupMember) -> MigrationStep {
 }
 
 fn new_admission(namespace: &str, group_member: String) -> Admission {
-    Admission {
-        namespace: namespace.to_owned(),
-        group_member,
-        ..Admission::default()
-    }
+    Admission { namespace: namespace.to_owned(), group_member, ..Admission::default() }
 }
 
 fn refers_to(member: &GroupMember, group: &GetVpnGroup) -> bool {

@@ -99,10 +99,8 @@ impl<'a> ResourceIndex<'a> {
         associations: &'a [impl Borrow<SecurityAssociation>],
     ) -> Self {
         let groups = groups.iter().map(Borrow::borrow);
-        self.groups
-            .extend(groups.map(|group| (GroupKey::from_group(group), group)));
-        self.associations
-            .extend(associations.iter().map(Borrow::borrow));
+        self.groups.extend(groups.map(|group| (GroupKey::from_group(group), group)));
+        self.associations.extend(associations.iter().map(Borrow::borrow));
         self
     }
 
@@ -262,10 +260,7 @@ pub fn decide_injection_in_protected_namespace(
 ) -> InjectionDecision {
     match decide_injection(pod, catalog, template) {
         InjectionDecision::NotSelected
-            if catalog
-                .members
-                .get(namespace_protection::DEFAULT_GROUP_MEMBER_NAME)
-                .is_none() =>
+            if catalog.members.get(namespace_protection::DEFAULT_GROUP_MEMBER_NAME).is_none() =>
         {
             let message = "the namespace has the label `getvpn.dev/injection=protect` and no GroupMember `protected` yet; if this persists, `kubectl getvpn protect namespace NAME --dry-run` shows the cause. The label does not work with `watchNamespaces`";
             reject_pod(InjectionFailureReason::NotProtected, message, &[])
@@ -281,10 +276,9 @@ pub fn decide_injection(
     catalog: &ResourceIndex<'_>,
     template: &InjectionTemplate,
 ) -> InjectionDecision {
-    let (Some(own_labels), Some(annotations)) = (
-        string_map_at(pod, "/metadata/labels"),
-        string_map_at(pod, "/metadata/annotations"),
-    ) else {
+    let (Some(own_labels), Some(annotations)) =
+        (string_map_at(pod, "/metadata/labels"), string_map_at(pod, "/metadata/annotations"))
+    else {
         let message = "`metadata.labels` and `metadata.annotations` must be maps of strings";
         return reject_pod(InjectionFailureReason::Malformed, message, &[]);
     };
@@ -299,20 +293,14 @@ pub fn decide_injection(
         let message = "`spec` must be an object, and `initContainers` and `volumes` must be lists";
         return reject_pod(InjectionFailureReason::Malformed, message, &[]);
     }
-    let pod_labels = PodLabels {
-        labels: &own_labels,
-        annotations: &annotations,
-    };
+    let pod_labels = PodLabels { labels: &own_labels, annotations: &annotations };
     if !is_injectable(pod_labels) {
         return InjectionDecision::NotSelected;
     }
-    let selecting = catalog
-        .members
-        .members_for_pod(pod_labels)
-        .map(|mut members| {
-            members.retain(|member| admits_pods(member));
-            members
-        });
+    let selecting = catalog.members.members_for_pod(pod_labels).map(|mut members| {
+        members.retain(|member| admits_pods(member));
+        members
+    });
     let members = match selecting {
         Ok(members)
             if sidecar::has_injected_sidecar(pod)
@@ -341,9 +329,7 @@ pub fn decide_injection(
         };
         return reject_pod(reason, conflict, &members);
     }
-    let mut groups = members
-        .iter()
-        .filter_map(|member| catalog.find_referenced_group(member));
+    let mut groups = members.iter().filter_map(|member| catalog.find_referenced_group(member));
     let has_member_rule = groups.any(|group| catalog.has_member_rule(group));
     if let Some((container, protocol, port)) = sidecar::find_port_conflict(pod, has_member_rule) {
         let message = format!(
@@ -453,11 +439,7 @@ fn skip_or_reject_unsupported_pod(
             labels::POD_INJECT_LABEL,
             labels::INJECT_DISABLED
         );
-        return Some(reject_pod(
-            InjectionFailureReason::Windows,
-            message,
-            members,
-        ));
+        return Some(reject_pod(InjectionFailureReason::Windows, message, members));
     }
     None
 }
@@ -480,18 +462,11 @@ fn build_injection_failure(
     message: impl ToString,
     members: &[&GroupMember],
 ) -> InjectionFailure {
-    InjectionFailure {
-        reason,
-        message: message.to_string(),
-        members: member_names(members),
-    }
+    InjectionFailure { reason, message: message.to_string(), members: member_names(members) }
 }
 
 fn member_names(members: &[&GroupMember]) -> Vec<String> {
-    members
-        .iter()
-        .map(|member| pod_selection::group_member_name(member))
-        .collect()
+    members.iter().map(|member| pod_selection::group_member_name(member)).collect()
 }
 
 /// Returns the string map at the JSON `pointer`. Returns an empty map if the field is absent, and
@@ -499,10 +474,9 @@ fn member_names(members: &[&GroupMember]) -> Vec<String> {
 fn string_map_at(pod: &Value, pointer: &str) -> Option<BTreeMap<String, String>> {
     match pod.pointer(pointer) {
         None | Some(Value::Null) => Some(BTreeMap::new()),
-        Some(Value::Object(map)) => map
-            .iter()
-            .map(|(key, value)| Some((key.clone(), value.as_str()?.to_owned())))
-            .collect(),
+        Some(Value::Object(map)) => {
+            map.iter().map(|(key, value)| Some((key.clone(), value.as_str()?.to_owned()))).collect()
+        }
         Some(_) => None,
     }
 }

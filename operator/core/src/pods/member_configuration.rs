@@ -105,14 +105,9 @@ pub fn build_pod_config(
     environment: &MemberEnvironment,
     services: &Services,
 ) -> Result<WatchResponse, ConfigNotReadyError> {
-    let primary = pod
-        .addresses
-        .first()
-        .ok_or(ConfigNotReadyError::NoAddress)?;
-    let specs: Vec<&GroupMemberSpec> = memberships
-        .iter()
-        .map(|membership| &membership.member.spec)
-        .collect();
+    let primary = pod.addresses.first().ok_or(ConfigNotReadyError::NoAddress)?;
+    let specs: Vec<&GroupMemberSpec> =
+        memberships.iter().map(|membership| &membership.member.spec).collect();
     let sidecar_probes = build_sidecar_probe_flows(memberships, environment);
     let mut plaintext_flows = Vec::new();
     if are_all_fail_closed(&specs) {
@@ -128,17 +123,11 @@ pub fn build_pod_config(
     // lists of all groups, so one copy is enough.
     let mut pod_flows = sidecar_probes;
     for membership in memberships {
-        extend_unique(
-            &mut pod_flows,
-            &expand_all_presets(&membership.member, environment),
-        );
+        extend_unique(&mut pod_flows, &expand_all_presets(&membership.member, environment));
     }
     // NodePort traffic arrives unencrypted from node addresses, just like kubelet probes. Allow it
     // only if every GroupMember accepts plaintext from nodes (the `KubeletProbes` preset).
-    if memberships
-        .iter()
-        .all(|it| allows_kubelet_probes(&it.member))
-    {
+    if memberships.iter().all(|it| allows_kubelet_probes(&it.member)) {
         extend_unique(&mut pod_flows, &environment.node_port_flows);
     }
     let mut groups = memberships
@@ -150,9 +139,8 @@ pub fn build_pod_config(
     let host_name = fqdn_identity(pod.name, pod.namespace);
     // Use the certificate subject as the member's default IKE identity if any group identifies
     // members by subject.
-    let by_subject = memberships
-        .iter()
-        .find(|membership| membership.group.spec.uses_subject_identity());
+    let by_subject =
+        memberships.iter().find(|membership| membership.group.spec.uses_subject_identity());
     let identity = by_subject.map_or_else(
         || host_name.clone(),
         |membership| member_ike_identity(membership.group, pod.name, pod.namespace),
@@ -170,21 +158,13 @@ pub fn build_pod_config(
     }
     let member = (pod.name, pod.namespace, *primary);
     for membership in memberships {
-        groups.extend(links::build_configs(
-            member,
-            membership.group,
-            &membership.links,
-        ));
+        groups.extend(links::build_configs(member, membership.group, &membership.links));
     }
     let unspecified = match primary {
         IpAddr::V4(_) => IpAddr::V4(Ipv4Addr::UNSPECIFIED),
         IpAddr::V6(_) => IpAddr::V6(Ipv6Addr::UNSPECIFIED),
     };
-    let socket = format!(
-        "{}/{}",
-        pod_layout::STATE_DIRECTORY,
-        pod_layout::CONTROL_SOCKET_FILE
-    );
+    let socket = format!("{}/{}", pod_layout::STATE_DIRECTORY, pod_layout::CONTROL_SOCKET_FILE);
     let is_external = |it: &Membership<'_>| it.group.spec.external_key_servers.is_some();
     let document = MemberConfig {
         tun_device: pod_layout::TUN_NAME.to_owned(),
@@ -216,18 +196,13 @@ pub fn build_joined_host_config(
     host: PodIdentity<'_>,
     membership: &Membership<'_>,
 ) -> Result<WatchResponse, ConfigNotReadyError> {
-    let primary = host
-        .addresses
-        .first()
-        .ok_or(ConfigNotReadyError::NoAddress)?;
+    let primary = host.addresses.first().ok_or(ConfigNotReadyError::NoAddress)?;
     let environment = MemberEnvironment {
         key_servers: key_servers_by_preference(host, primary, membership)?,
         ..MemberEnvironment::default()
     };
-    let (spec, transit) = (
-        &membership.member.spec,
-        expand_all_presets(&membership.member, &environment),
-    );
+    let (spec, transit) =
+        (&membership.member.spec, expand_all_presets(&membership.member, &environment));
     let mut group = build_pod_group_config(host, primary, membership, transit.clone())?;
     // On the NAT traversal port, keepalives hold the path for rekeys open.
     for server in &mut group.key_servers {
@@ -266,10 +241,7 @@ fn build_response(document: &MemberConfig, memberships: &[Membership<'_>]) -> Wa
     });
     let links = memberships.iter().flat_map(|membership| &membership.links);
     let links = links.filter_map(|link| {
-        Some(GroupOrigin::new(
-            link::group_id(link),
-            &link.key_servers.as_ref()?.origin,
-        ))
+        Some(GroupOrigin::new(link::group_id(link), &link.key_servers.as_ref()?.origin))
     });
     let origins: Vec<GroupOrigin> = origins.chain(links).collect();
     WatchResponse {
@@ -294,16 +266,11 @@ fn build_sidecar_probe_flows(
     memberships: &[Membership<'_>],
     environment: &MemberEnvironment,
 ) -> Vec<Flow> {
-    if memberships
-        .iter()
-        .any(|it| allows_kubelet_probes(&it.member))
-    {
+    if memberships.iter().any(|it| allows_kubelet_probes(&it.member)) {
         return Vec::new();
     }
     let mut sidecar = environment.clone();
-    sidecar
-        .probe_ports
-        .retain(|port| *port == pod_layout::METRICS_PORT);
+    sidecar.probe_ports.retain(|port| *port == pod_layout::METRICS_PORT);
     expand_preset(Preset::KubeletProbes, &sidecar)
 }
 
@@ -330,9 +297,8 @@ fn build_pod_group_config(
         }),
     };
     let servers = membership.key_servers.iter();
-    let mut rekey_sources: Vec<IpAddr> = servers
-        .flat_map(|server| server.addresses.iter().copied())
-        .collect();
+    let mut rekey_sources: Vec<IpAddr> =
+        servers.flat_map(|server| server.addresses.iter().copied()).collect();
     rekey_sources.sort_unstable();
     let local = LocalGroupSettings {
         key_servers: key_servers_by_preference(pod, primary, membership)?,
@@ -349,9 +315,7 @@ fn build_pod_group_config(
 /// Returns the other members' addresses, sorted and deduplicated. The pod sends each of them a
 /// unicast copy of every multicast packet (head-end replication).
 fn multicast_receivers(pod: PodIdentity<'_>, all: &[IpAddr]) -> Vec<IpAddr> {
-    let others = all
-        .iter()
-        .filter(|address| !pod.addresses.contains(address));
+    let others = all.iter().filter(|address| !pod.addresses.contains(address));
     sorted_unique(others.copied())
 }
 
@@ -370,9 +334,7 @@ fn key_servers_by_preference(
         .and_then(|host| u16::try_from(host.service.port).ok())
         .unwrap_or(pod_layout::STANDARD_IKE_PORT);
     let preferred_address = |addresses: &[IpAddr]| {
-        let same_family = addresses
-            .iter()
-            .find(|address| address.is_ipv4() == primary.is_ipv4());
+        let same_family = addresses.iter().find(|address| address.is_ipv4() == primary.is_ipv4());
         same_family.or(addresses.first()).copied()
     };
     let servers = membership.key_servers.iter().map(|it| (it.ordinal, it));
@@ -389,9 +351,7 @@ fn key_servers_by_preference(
     found.truncate(MAX_KEY_SERVERS - usize::from(service_address.is_some()));
     found.extend(service_address);
     if found.is_empty() && membership.group.spec.external_key_servers.is_none() {
-        return Err(ConfigNotReadyError::NoKeyServers(
-            group_name(membership.group).to_owned(),
-        ));
+        return Err(ConfigNotReadyError::NoKeyServers(group_name(membership.group).to_owned()));
     }
     Ok(found)
 }

@@ -60,10 +60,7 @@ impl FromStr for GroupName {
         });
         let (namespace, name) =
             parts.ok_or("the group must be NAMESPACE/NAME, for example platform/shop")?;
-        Ok(Self {
-            namespace: namespace.to_owned(),
-            name: name.to_owned(),
-        })
+        Ok(Self { namespace: namespace.to_owned(), name: name.to_owned() })
     }
 }
 
@@ -97,10 +94,7 @@ pub struct NamespaceProtection {
 impl GroupName {
     /// Returns the group that `protect` uses unless it is given another.
     pub fn default_in(operator_namespace: &str) -> Self {
-        Self {
-            namespace: operator_namespace.to_owned(),
-            name: DEFAULT_GROUP_NAME.to_owned(),
-        }
+        Self { namespace: operator_namespace.to_owned(), name: DEFAULT_GROUP_NAME.to_owned() }
     }
 }
 
@@ -136,16 +130,12 @@ impl NamespaceProtection {
             ));
         }
         if self.existing.is_none() {
-            problems.extend(describe_unlisted_namespace(
-                &self.group_namespaces,
-                &group.namespace,
-            ));
+            problems.extend(describe_unlisted_namespace(&self.group_namespaces, &group.namespace));
         }
         if let Some(existing) = &self.existing {
             if existing.metadata.deletion_timestamp.is_some() {
-                problems.push(format!(
-                    "GetVpnGroup `{group}` is being deleted; wait until it is gone"
-                ));
+                problems
+                    .push(format!("GetVpnGroup `{group}` is being deleted; wait until it is gone"));
             }
             if self.managed_namespaces().is_none()
                 && !group_sharing::allows_namespace(existing, name, labels::get_all(namespace))
@@ -191,13 +181,10 @@ impl NamespaceProtection {
         for namespace in namespaces {
             let name = namespace.name.clone().unwrap_or_default();
             if !group_sharing::allows_namespace(group, &name, labels::get_all(namespace)) {
-                let allowed = group
-                    .spec
-                    .allowed_namespaces
-                    .get_or_insert(AllowedNamespaces {
-                        placement: self.placement,
-                        ..AllowedNamespaces::default()
-                    });
+                let allowed = group.spec.allowed_namespaces.get_or_insert(AllowedNamespaces {
+                    placement: self.placement,
+                    ..AllowedNamespaces::default()
+                });
                 allowed.from = NamespacesFrom::Selector;
                 allowed.names.get_or_insert_default().push(name);
             }
@@ -274,11 +261,7 @@ impl NamespaceProtection {
 
 /// Returns the default member placement: `Node` if node agents are installed, otherwise `Sidecar`.
 pub fn default_placement(has_agents: bool) -> MemberPlacement {
-    if has_agents {
-        MemberPlacement::Node
-    } else {
-        MemberPlacement::Sidecar
-    }
+    if has_agents { MemberPlacement::Node } else { MemberPlacement::Sidecar }
 }
 
 pub fn has_default_storage_class(classes: &[StorageClass]) -> bool {
@@ -328,12 +311,7 @@ pub fn build_disallow_namespace_patch(group: &GetVpnGroup, namespace: &str) -> O
     if let Some(rest) = without(&group.spec.ignore_plugin_policies) {
         patch["spec"]["ignorePluginPolicies"] = rest;
     }
-    if let Some(rest) = group
-        .spec
-        .opt_out
-        .as_ref()
-        .and_then(|it| without(&it.except))
-    {
+    if let Some(rest) = group.spec.opt_out.as_ref().and_then(|it| without(&it.except)) {
         patch["spec"]["optOut"]["except"] = rest;
     }
     Some(patch)

@@ -73,11 +73,7 @@ pub fn compute_allowed_traffic<'a>(
     ip_blocks: IpBlocks<'_>,
 ) -> Result<NetworkPolicies, PoliciesTooLarge> {
     let mut allowed = NetworkPolicies::default();
-    let resolver = NetworkPolicyResolver {
-        local,
-        members,
-        ip_blocks,
-    };
+    let resolver = NetworkPolicyResolver { local, members, ip_blocks };
     let mut budget = Budget::default();
     for policy in policies {
         let Some(spec) = &policy.spec else { continue };
@@ -94,9 +90,8 @@ pub fn compute_allowed_traffic<'a>(
         if isolates(policy, local.pod, FlowDirection::Outbound) {
             let side = allowed.egress.get_or_insert_default();
             for rule in spec.egress.iter().flatten().filter(|_| applies) {
-                budget.add_rule(side, &rule.to, &rule.ports, || {
-                    resolver.resolve_egress_rule(rule)
-                })?;
+                budget
+                    .add_rule(side, &rule.to, &rule.ports, || resolver.resolve_egress_rule(rule))?;
             }
         }
     }
@@ -134,9 +129,7 @@ impl Budget {
                 (allowed.networks.len() + allowed.except.len()) * allowed.ports.len().max(1);
             side.push(allowed);
         }
-        (self.resolved <= MAX_RESOLVED_COMBINATIONS)
-            .then_some(())
-            .ok_or(PoliciesTooLarge)
+        (self.resolved <= MAX_RESOLVED_COMBINATIONS).then_some(()).ok_or(PoliciesTooLarge)
     }
 }
 
@@ -154,11 +147,7 @@ pub(crate) fn isolates(policy: &NetworkPolicy, pod: &Identity, direction: FlowDi
 
 /// Returns whether any rule of `policy` has an `ipBlock`.
 pub fn has_ip_block(policy: &NetworkPolicy) -> bool {
-    policy
-        .spec
-        .iter()
-        .flat_map(peers_of)
-        .any(|it| it.ip_block.is_some())
+    policy.spec.iter().flat_map(peers_of).any(|it| it.ip_block.is_some())
 }
 
 fn peers_of(spec: &NetworkPolicySpec) -> impl Iterator<Item = &NetworkPolicyPeer> {
@@ -214,10 +203,7 @@ fn policy_types(spec: &NetworkPolicySpec) -> (bool, bool) {
             let has_type = |policy_type: &str| types.iter().any(|it| it == policy_type);
             (has_type("Ingress"), has_type("Egress"))
         }
-        _ => (
-            true,
-            spec.egress.as_ref().is_some_and(|rules| !rules.is_empty()),
-        ),
+        _ => (true, spec.egress.as_ref().is_some_and(|rules| !rules.is_empty())),
     }
 }
 
@@ -292,11 +278,7 @@ impl NetworkPolicyResolver<'_> {
         let blocks = peers.iter().filter_map(|peer| {
             let block = peer.ip_block.as_ref()?;
             let network = block.cidr.parse::<IpNet>().ok()?.trunc();
-            let except = block
-                .except
-                .iter()
-                .flatten()
-                .filter_map(|it| it.parse().ok());
+            let except = block.except.iter().flatten().filter_map(|it| it.parse().ok());
             let members = match self.ip_blocks {
                 IpBlocks::AllAddresses => &[],
                 IpBlocks::ExceptMembers(addresses) => addresses,
@@ -317,12 +299,8 @@ impl NetworkPolicyResolver<'_> {
     /// all member pods.
     fn selected_members(&self, peers: &[NetworkPolicyPeer]) -> Vec<&NetworkPolicyPodInfo<'_>> {
         let selects_pod = |peer: &NetworkPolicyPeer, member: &NetworkPolicyPodInfo<'_>| {
-            selects_namespace(
-                self.local.pod,
-                peer,
-                &member.pod.namespace,
-                member.namespace,
-            ) && selector_matches(peer.pod_selector.as_ref(), &member.pod.labels)
+            selects_namespace(self.local.pod, peer, &member.pod.namespace, member.namespace)
+                && selector_matches(peer.pod_selector.as_ref(), &member.pod.labels)
         };
         let members = self.members.iter();
         let selected = members
@@ -345,18 +323,11 @@ impl PeerNetworks {
         let mut owners = BTreeMap::<_, Vec<_>>::new();
         for NetworkPolicyPodInfo { pod, .. } in pods {
             for address in &pod.addresses {
-                owners
-                    .entry(*address)
-                    .or_default()
-                    .push(fingerprint::owner(&pod.uid));
+                owners.entry(*address).or_default().push(fingerprint::owner(&pod.uid));
             }
         }
         let networks = aggregate_prefixes(owners.keys().copied().map(IpNet::from));
-        (!networks.is_empty()).then_some(Self {
-            networks,
-            except: Vec::new(),
-            owners,
-        })
+        (!networks.is_empty()).then_some(Self { networks, except: Vec::new(), owners })
     }
 
     fn with_ports(self, ports: &[AllowedPorts]) -> Allowed {

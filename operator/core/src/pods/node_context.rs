@@ -63,9 +63,7 @@ pub fn parse_next_hops(listed: &str) -> Vec<IpAddr> {
         };
         !(link_local || address.is_unspecified() || address.is_loopback() || address.is_multicast())
     };
-    let parsed = listed
-        .split(',')
-        .filter_map(|text| text.trim().parse().ok());
+    let parsed = listed.split(',').filter_map(|text| text.trim().parse().ok());
     parsed.filter(can_be_node).take(MAX_NEXT_HOPS).collect()
 }
 
@@ -101,9 +99,7 @@ pub fn node_source_addresses(node: &Node, is_pod: &dyn Fn(IpAddr) -> bool) -> Ve
     // With Flannel, also include the network address of each pod CIDR. Flannel assigns that address
     // to the node's tunnel interface.
     let has_flannel = labels::annotation(&node.metadata, FLANNEL_BACKEND_ANNOTATION).is_some();
-    let tunnels = pod_networks(node)
-        .filter(|_| has_flannel)
-        .map(|it| it.network());
+    let tunnels = pod_networks(node).filter(|_| has_flannel).map(|it| it.network());
     kubelet_probe_source_addresses(node, &Vec::from_iter(tunnels), is_pod)
 }
 
@@ -114,10 +110,8 @@ pub fn first_host_of_each_pod_cidr(node: &Node) -> impl Iterator<Item = IpAddr> 
 }
 
 fn pod_networks(node: &Node) -> impl Iterator<Item = IpNet> {
-    let all = node
-        .spec
-        .iter()
-        .flat_map(|spec| spec.pod_cidrs.iter().flatten().chain(&spec.pod_cidr));
+    let all =
+        node.spec.iter().flat_map(|spec| spec.pod_cidrs.iter().flatten().chain(&spec.pod_cidr));
     all.filter_map(|network| network.parse().ok())
 }
 
@@ -156,11 +150,7 @@ pub fn probe_ports(pod: &Pod) -> Vec<u16> {
 
 fn probe_and_hook_ports(container: &Container) -> Vec<u16> {
     let named = container.ports.as_deref().unwrap_or_default();
-    let probes = [
-        &container.startup_probe,
-        &container.readiness_probe,
-        &container.liveness_probe,
-    ];
+    let probes = [&container.startup_probe, &container.readiness_probe, &container.liveness_probe];
     let hooks = container.lifecycle.iter().flat_map(|lifecycle| {
         let hooks = [&lifecycle.post_start, &lifecycle.pre_stop];
         hooks.into_iter().flatten()

@@ -83,12 +83,8 @@ pub fn expand_all_presets(member: &GroupMember, environment: &MemberEnvironment)
 /// Expands one preset (a named encryption exemption) into flows. The generated flow names contain a
 /// dot, so they cannot collide with user-defined names.
 pub fn expand_preset(preset: Preset, environment: &MemberEnvironment) -> Vec<Flow> {
-    let ports = |ports: &[u16]| {
-        ports
-            .iter()
-            .map(|port| PortRange(port.to_string()))
-            .collect::<Vec<_>>()
-    };
+    let ports =
+        |ports: &[u16]| ports.iter().map(|port| PortRange(port.to_string())).collect::<Vec<_>>();
     let flow = |index: usize, protocol, destination: Option<IpAddr>, remote_ports: &[u16]| Flow {
         name: format!("{}-{index}", flow_name_prefix(preset)),
         action: None,
@@ -115,10 +111,7 @@ pub fn expand_preset(preset: Preset, environment: &MemberEnvironment) -> Vec<Flo
                 .collect()
         }
         Preset::ClusterDns => {
-            let servers = environment
-                .dns_servers
-                .iter()
-                .map(|server| (*server, DNS_PORT));
+            let servers = environment.dns_servers.iter().map(|server| (*server, DNS_PORT));
             servers
                 .chain(environment.dns_endpoints.iter().copied())
                 .flat_map(|server| [(Protocol::Udp, server), (Protocol::Tcp, server)])
@@ -174,9 +167,7 @@ pub fn registration_service_port(ike_port: u16, nat_traversal: NatTraversal) -> 
 
 /// Returns the preset from which [`expand_preset`] made the flow called `name`.
 pub fn preset_of_flow(name: &str) -> Option<Preset> {
-    Preset::ALL
-        .into_iter()
-        .find(|preset| name.starts_with(flow_name_prefix(*preset)))
+    Preset::ALL.into_iter().find(|preset| name.starts_with(flow_name_prefix(*preset)))
 }
 
 fn flow_name_prefix(preset: Preset) -> &'static str {

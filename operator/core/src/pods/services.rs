@@ -112,10 +112,8 @@ pub fn find_services_for_dnat(
     members: &[&GroupMember],
     networks: &[IpNet],
 ) -> Vec<DnatCandidateService> {
-    let member_addresses: BTreeSet<IpAddr> = pods
-        .iter()
-        .flat_map(|pod| pod.addresses.iter().copied())
-        .collect();
+    let member_addresses: BTreeSet<IpAddr> =
+        pods.iter().flat_map(|pod| pod.addresses.iter().copied()).collect();
     let by_service = group_slices_by_service(slices);
     let over_budget = budget::find_services_over_budget(services, &by_service);
     let mut found: Vec<DnatCandidateService> = services
@@ -181,8 +179,7 @@ fn may_have_member_endpoints(
     let Some(selector) = selector.filter(|selector| !selector.is_empty()) else {
         return false;
     };
-    pods.iter()
-        .any(|pod| labels::contains_all(&pod.labels, selector))
+    pods.iter().any(|pod| labels::contains_all(&pod.labels, selector))
         || members.iter().any(|member| {
             let pods = member.spec.pod_selector.as_ref();
             pods.is_some_and(|pods| labels::contains_all(selector, &pods.match_labels))
@@ -255,23 +252,16 @@ fn all_service_ips(service: &Service) -> Vec<IpAddr> {
     let others = external
         .chain(balancer)
         .filter_map(|address| address.parse::<IpAddr>().ok())
-        .filter(|address| {
-            cluster_ips
-                .iter()
-                .any(|it| it.is_ipv4() == address.is_ipv4())
-        });
+        .filter(|address| cluster_ips.iter().any(|it| it.is_ipv4() == address.is_ipv4()));
     sorted_unique(cluster_ips.iter().copied().chain(others))
 }
 
 /// Returns the cluster IPs of a Service.
 pub fn cluster_ips_of_service(service: &Service) -> Vec<IpAddr> {
-    let all = service
-        .spec
-        .iter()
-        .flat_map(|spec| match &spec.cluster_ips {
-            Some(addresses) => addresses.as_slice(),
-            None => spec.cluster_ip.as_slice(),
-        });
+    let all = service.spec.iter().flat_map(|spec| match &spec.cluster_ips {
+        Some(addresses) => addresses.as_slice(),
+        None => spec.cluster_ip.as_slice(),
+    });
     all.filter_map(|address| address.parse().ok()).collect()
 }
 
@@ -288,11 +278,7 @@ fn parse_service_port(port: &Port, slices: &[&EndpointSlice]) -> Option<DnatCand
             continue;
         };
         for endpoint in &slice.endpoints {
-            let list = if is_serving(endpoint) {
-                &mut endpoints
-            } else {
-                &mut unready
-            };
+            let list = if is_serving(endpoint) { &mut endpoints } else { &mut unready };
             list.extend(parse_endpoint(endpoint, target));
         }
     }
@@ -387,15 +373,10 @@ pub fn build_pod_dnat_table(
                 .collect(),
         })
         .collect();
-    let any_node_port = services
-        .iter()
-        .any(|service| service.ports.iter().any(|port| port.node_port.is_some()));
+    let any_node_port =
+        services.iter().any(|service| service.ports.iter().any(|port| port.node_port.is_some()));
     Services {
-        node_addresses: if any_node_port {
-            location.node_addresses.clone()
-        } else {
-            Vec::new()
-        },
+        node_addresses: if any_node_port { location.node_addresses.clone() } else { Vec::new() },
         services,
     }
 }
@@ -407,10 +388,7 @@ fn select_endpoints(
     location: &PodLocation,
 ) -> Vec<Endpoint> {
     let (local, zone) = (candidate.is_node_local, location.zone.as_deref());
-    let selected = port
-        .backends
-        .endpoints_for(local, &location.node, zone)
-        .into_iter();
+    let selected = port.backends.endpoints_for(local, &location.node, zone).into_iter();
     selected
         .map(|endpoint| Endpoint {
             address: endpoint.address.ip(),

@@ -52,18 +52,8 @@ pub fn build_status(
             } else {
                 warnings.join("; ")
             };
-            updates.push(ConditionUpdate::new(
-                CONDITION_READY,
-                true,
-                "Ready",
-                message.clone(),
-            ));
-            updates.push(ConditionUpdate::new(
-                CONDITION_ACCEPTED,
-                true,
-                "Accepted",
-                message,
-            ));
+            updates.push(ConditionUpdate::new(CONDITION_READY, true, "Ready", message.clone()));
+            updates.push(ConditionUpdate::new(CONDITION_ACCEPTED, true, "Accepted", message));
             accepted_by = Some(AcceptedBy {
                 group: policy.name.clone(),
                 policy_revision: compute_revision_hash(policy),
@@ -129,27 +119,12 @@ fn add_rejection_conditions(
 ) {
     let reason = rejection.reason.as_str();
     let message = format!("{}: {message}", rejection.field);
-    updates.push(ConditionUpdate::new(
-        CONDITION_READY,
-        false,
-        reason,
-        message.clone(),
-    ));
-    updates.push(ConditionUpdate::new(
-        CONDITION_ACCEPTED,
-        false,
-        reason,
-        message.clone(),
-    ));
+    updates.push(ConditionUpdate::new(CONDITION_READY, false, reason, message.clone()));
+    updates.push(ConditionUpdate::new(CONDITION_ACCEPTED, false, reason, message.clone()));
     // `Stalled` means that retrying will not help, so set it only for an invalid reference. The
     // SecurityAssociation's other problems can disappear when another object is created or changed.
     if rejection.is_invalid_reference() {
-        updates.push(ConditionUpdate::new(
-            CONDITION_STALLED,
-            true,
-            "InvalidReference",
-            message,
-        ));
+        updates.push(ConditionUpdate::new(CONDITION_STALLED, true, "InvalidReference", message));
     }
 }
 
@@ -162,22 +137,15 @@ mod tests {
     fn emits_event_only_for_new_rejection() {
         let status_with = |accepted: bool, reason| SecurityAssociationStatus {
             conditions: build_conditions(
-                &[ConditionUpdate::new(
-                    CONDITION_ACCEPTED,
-                    accepted,
-                    reason,
-                    "spec.order: why",
-                )],
+                &[ConditionUpdate::new(CONDITION_ACCEPTED, accepted, reason, "spec.order: why")],
                 &[],
                 1,
                 &time_from_millis(0).expect("a time"),
             ),
             ..SecurityAssociationStatus::default()
         };
-        let (valid, rejected) = (
-            status_with(true, "Accepted"),
-            status_with(false, "OrderConflict"),
-        );
+        let (valid, rejected) =
+            (status_with(true, "Accepted"), status_with(false, "OrderConflict"));
         for before in [None, Some(&valid), Some(&status_with(false, "Shadowed"))] {
             let event =
                 build_rejection_event(before, &rejected).expect("a new rejection emits an event");

@@ -105,9 +105,7 @@ pub fn plan_namespace_record<'a>(
             .is_none_or(|status| status.observed_generation == NEVER_OBSERVED);
         return (is_new && member.spec.pod_selector.is_some()).then_some(NamespaceRecord::Joins);
     }
-    let mut selecting = neighbours
-        .into_iter()
-        .filter(|other| other.spec.pod_selector.is_some());
+    let mut selecting = neighbours.into_iter().filter(|other| other.spec.pod_selector.is_some());
     (is_held(member) && member.leaving() == Some(LeavingPhase::Left) && selecting.all(should_leave))
         .then_some(NamespaceRecord::HasLeft)
 }
@@ -179,17 +177,15 @@ fn list_connections(
     let [namespace, other] =
         [own, other].map(|member| member.namespace().unwrap_or_default() + "/");
     let traffic = own.status.iter().flat_map(|status| &status.traffic);
-    let edges = traffic
-        .flat_map(|traffic| &traffic.edges)
-        .filter(move |edge| {
-            edge.direction == direction
-                && matches!(edge.peer_kind, PeerKind::Workload | PeerKind::Host)
-                && edge.peer.starts_with(&other)
-                && matches!(
-                    edge.treatment,
-                    Treatment::Encrypted | Treatment::Migrating | Treatment::NoRule
-                )
-        });
+    let edges = traffic.flat_map(|traffic| &traffic.edges).filter(move |edge| {
+        edge.direction == direction
+            && matches!(edge.peer_kind, PeerKind::Workload | PeerKind::Host)
+            && edge.peer.starts_with(&other)
+            && matches!(
+                edge.treatment,
+                Treatment::Encrypted | Treatment::Migrating | Treatment::NoRule
+            )
+    });
     edges.map(move |edge| match direction {
         FlowDirection::Outbound => format!("{namespace}{} to {}", edge.workload, edge.peer),
         FlowDirection::Inbound => format!("{} to {namespace}{}", edge.peer, edge.workload),

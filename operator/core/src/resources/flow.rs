@@ -61,13 +61,7 @@ pub fn parse_prefix(cidr: &Cidr) -> Result<IpNet, FlowParseError> {
 pub fn format_port_ranges(ranges: &[(u16, u16)]) -> Vec<String> {
     ranges
         .iter()
-        .map(|(low, high)| {
-            if low == high {
-                low.to_string()
-            } else {
-                format!("{low}-{high}")
-            }
-        })
+        .map(|(low, high)| if low == high { low.to_string() } else { format!("{low}-{high}") })
         .collect()
 }
 
@@ -91,27 +85,15 @@ mod tests {
 
     #[test]
     fn a_single_port_is_a_range_of_one() {
-        let ranges = [
-            PortRange("22".to_owned()),
-            PortRange("16384-32767".to_owned()),
-        ];
-        assert_eq!(
-            parse_port_ranges(&ranges),
-            Ok(vec![(22, 22), (16_384, 32_767)])
-        );
+        let ranges = [PortRange("22".to_owned()), PortRange("16384-32767".to_owned())];
+        assert_eq!(parse_port_ranges(&ranges), Ok(vec![(22, 22), (16_384, 32_767)]));
     }
 
     #[test]
     fn rejects_reversed_range_and_host_bits() {
         let backward = [PortRange("9-1".to_owned())];
-        assert_eq!(
-            parse_port_ranges(&backward),
-            Err(FlowParseError::Ports("9-1".to_owned()))
-        );
+        assert_eq!(parse_port_ranges(&backward), Err(FlowParseError::Ports("9-1".to_owned())));
         let host = Cidr("10.1.2.3/8".to_owned());
-        assert_eq!(
-            parse_prefix(&host),
-            Err(FlowParseError::Prefix("10.1.2.3/8".to_owned()))
-        );
+        assert_eq!(parse_prefix(&host), Err(FlowParseError::Prefix("10.1.2.3/8".to_owned())));
     }
 }

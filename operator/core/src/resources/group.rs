@@ -69,10 +69,7 @@ pub fn validate_with_associations<'a>(
     }
     if spec.key_servers_from.is_some() && spec.authorization.mode == AuthorizationMode::Disabled {
         let message = "may not be 'Disabled' when `keyServersFrom` is set; specify which members may join this group";
-        let (field, reason) = (
-            "spec.authorization.mode",
-            RejectionReason::AuthorizationRequired,
-        );
+        let (field, reason) = ("spec.authorization.mode", RejectionReason::AuthorizationRequired);
         return Err(vec![group.reject(field, reason, message)]);
     }
     let mut candidates: Vec<&SecurityAssociation> = associations
@@ -179,12 +176,7 @@ fn validate_association<'a>(
     let implicit = usize::from(group.spec.rekey.transport == RekeyTransport::Multicast);
     let rule_count = rules.iter().map(Vec::len).sum::<usize>() + implicit;
     for (count, limit, quantity, remedy) in [
-        (
-            usage.permits,
-            MAX_PERMIT_RULES,
-            "permit rules in the group",
-            "summarise prefixes",
-        ),
+        (usage.permits, MAX_PERMIT_RULES, "permit rules in the group", "summarise prefixes"),
         (
             usage.security_associations,
             MAX_SECURITY_ASSOCIATIONS,
@@ -221,28 +213,17 @@ fn check_tek_lifetime(
     association: &SecurityAssociation,
 ) -> Result<(), Rejection> {
     let (traffic, rekey) = (&group.spec.traffic, &group.spec.rekey);
-    let lifetime = association
-        .spec
-        .lifetime_seconds
-        .unwrap_or(traffic.lifetime_seconds);
-    let delays = traffic
-        .activation_delay_seconds
-        .saturating_add(traffic.deactivation_delay_seconds);
+    let lifetime = association.spec.lifetime_seconds.unwrap_or(traffic.lifetime_seconds);
+    let delays =
+        traffic.activation_delay_seconds.saturating_add(traffic.deactivation_delay_seconds);
     let (min_lifetime, reason) = if traffic.prestaged_keys == 0 {
         let reason = "`traffic.activationDelaySeconds` plus `traffic.deactivationDelaySeconds` plus, as there are no pre-staged keys, `rekey.leadTimeSeconds`";
         (delays.saturating_add(rekey.lead_time_seconds), reason)
     } else {
-        (
-            delays,
-            "`traffic.activationDelaySeconds` plus `traffic.deactivationDelaySeconds`",
-        )
+        (delays, "`traffic.activationDelaySeconds` plus `traffic.deactivationDelaySeconds`")
     };
     let conflict = |message| {
-        Err(association.reject(
-            "spec.lifetimeSeconds",
-            RejectionReason::LifetimeConflict,
-            message,
-        ))
+        Err(association.reject("spec.lifetimeSeconds", RejectionReason::LifetimeConflict, message))
     };
     if lifetime <= min_lifetime {
         return conflict(format!(
@@ -277,10 +258,8 @@ fn reject_shadowed_associations<'a>(
             let shadowed_by = |part| earlier().find(|(_, earlier)| rule_covers(earlier, part));
             let shadowing_rules: Vec<_> = rule.iter().map(shadowed_by).collect();
             let is_shadowed = shadowing_rules.iter().all(Option::is_some);
-            let denied = shadowing_rules
-                .iter()
-                .flatten()
-                .any(|(_, earlier)| earlier.action == Action::Deny);
+            let denied =
+                shadowing_rules.iter().flatten().any(|(_, earlier)| earlier.action == Action::Deny);
             if let (Some(part), Some(Some((shadowed_by, earlier)))) =
                 (rule.first(), shadowing_rules.first())
                 && is_shadowed
@@ -302,10 +281,8 @@ fn reject_shadowed_associations<'a>(
             let rules = rules.concat();
             kept.push(SecurityAssociationRules { name: owner, rules });
         } else {
-            let message = format!(
-                "no rule with `action` 'Permit' can match: {}",
-                warnings.join("; ")
-            );
+            let message =
+                format!("no rule with `action` 'Permit' can match: {}", warnings.join("; "));
             let rejection = association.reject("spec.rules", RejectionReason::Shadowed, message);
             validated.rejections.push(rejection);
         }

@@ -183,19 +183,12 @@ pub(crate) fn check_cross_namespace_ref<'a>(
     member: &GroupMember,
     group: Option<&'a GetVpnGroup>,
 ) -> Result<&'a GetVpnGroup, Rejection> {
-    let (key, own) = (
-        GroupKey::from_member(member),
-        namespace_or_default(&member.metadata),
-    );
+    let (key, own) = (GroupKey::from_member(member), namespace_or_default(&member.metadata));
     let Some(group) = group else {
         let message = format!(
             "GetVpnGroup `{key}` does not exist or does not allow namespace `{own}`; ask its owner to add the namespace to `spec.allowedNamespaces`"
         );
-        return Err(member.reject(
-            "spec.groupRef.namespace",
-            RejectionReason::NotAllowed,
-            message,
-        ));
+        return Err(member.reject("spec.groupRef.namespace", RejectionReason::NotAllowed, message));
     };
     if requires_node_agent(group, own) && member.spec.placement != MemberPlacement::Node {
         let message = format!(

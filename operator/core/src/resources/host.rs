@@ -33,26 +33,13 @@ fn name_with_token(member: &GroupMember, token_id: &str) -> HostName {
 
 /// Returns the host that may be a member now.
 pub fn current_name(member: &GroupMember) -> Option<HostName> {
-    let token_id = member
-        .spec
-        .host
-        .as_ref()?
-        .token
-        .sha256
-        .get(..TOKEN_ID_LEN)?;
-    member
-        .metadata
-        .deletion_timestamp
-        .is_none()
-        .then(|| name_with_token(member, token_id))
+    let token_id = member.spec.host.as_ref()?.token.sha256.get(..TOKEN_ID_LEN)?;
+    member.metadata.deletion_timestamp.is_none().then(|| name_with_token(member, token_id))
 }
 
 /// Returns the hosts that must be evicted, because the GroupMember is deleted or has a new token.
 pub fn retired_names(member: &GroupMember) -> Vec<HostName> {
-    let (finalizers, current) = (
-        member.metadata.finalizers.iter().flatten(),
-        current_name(member),
-    );
+    let (finalizers, current) = (member.metadata.finalizers.iter().flatten(), current_name(member));
     let names = finalizers
         .filter_map(|it| Some(name_with_token(member, it.strip_prefix(FINALIZER_PREFIX)?)));
     names.filter(|it| Some(it) != current.as_ref()).collect()
@@ -95,9 +82,7 @@ pub fn addresses(member: &GroupMember) -> Vec<IpAddr> {
 
 /// Returns whether `cidrs` has a network that is larger than one address.
 pub fn has_prefixes(cidrs: &[Cidr]) -> bool {
-    parse_networks(cidrs)
-        .iter()
-        .any(|it| single_address(it).is_none())
+    parse_networks(cidrs).iter().any(|it| single_address(it).is_none())
 }
 
 pub fn is_on_roster(member: &GroupMember) -> bool {

@@ -70,23 +70,13 @@ pub fn on_joined_host(member: &GroupMemberSpec) -> Option<String> {
 }
 
 pub fn in_configuration_file(member: &GroupMemberSpec) -> Option<String> {
-    describe(
-        member,
-        &[&FOR_PODS[..], &FOR_FEED].concat(),
-        "on a host with a configuration file",
-    )
+    describe(member, &[&FOR_PODS[..], &FOR_FEED].concat(), "on a host with a configuration file")
 }
 
 pub fn in_pods(member: &GroupMemberSpec) -> Option<String> {
-    let presets = member
-        .fail_closed
-        .iter()
-        .flat_map(|it| &it.presets)
-        .filter_map(|it| it.for_host());
-    format_warning(
-        presets.map(|it| format!("the preset `{it:?}`")).collect(),
-        "in pods",
-    )
+    let presets =
+        member.fail_closed.iter().flat_map(|it| &it.presets).filter_map(|it| it.for_host());
+    format_warning(presets.map(|it| format!("the preset `{it:?}`")).collect(), "in pods")
 }
 
 pub fn with_node_agents(member: &GroupMemberSpec) -> Option<String> {

@@ -51,12 +51,10 @@ impl<'a> ValidationReport<'a> {
     /// Returns the rejections of all objects.
     pub fn rejections(&self) -> impl Iterator<Item = &Rejection> {
         let group_rejections =
-            self.groups
-                .iter()
-                .flat_map(|validation| match &validation.outcome {
-                    Ok(validated) => validated.rejections.iter(),
-                    Err(rejections) => rejections.iter(),
-                });
+            self.groups.iter().flat_map(|validation| match &validation.outcome {
+                Ok(validated) => validated.rejections.iter(),
+                Err(rejections) => rejections.iter(),
+            });
         group_rejections.chain(&self.ungrouped_rejections)
     }
 
@@ -119,9 +117,8 @@ pub fn validate_with_shared_groups<'a>(
     let key_servers = key_server_pod_labels(&groups);
     for member in members.iter().map(Borrow::borrow) {
         let group_ref = GroupKey::from_member(member);
-        let validation = validation
-            .iter_mut()
-            .find(|it| GroupKey::from_group(it.group) == group_ref);
+        let validation =
+            validation.iter_mut().find(|it| GroupKey::from_group(it.group) == group_ref);
         let given = validation.as_ref().map(|it| it.group);
         let group = if group_sharing::is_cross_namespace(member) {
             let member_namespace = group_sharing::namespace_or_default(&member.metadata);
@@ -150,10 +147,7 @@ pub fn validate_with_shared_groups<'a>(
             (Err(rejection), _) => ungrouped_rejections.push(rejection),
         }
     }
-    ValidationReport {
-        groups: validation,
-        ungrouped_rejections,
-    }
+    ValidationReport { groups: validation, ungrouped_rejections }
 }
 
 /// Validates one group and its SecurityAssociations, but not its GroupMembers.
@@ -171,11 +165,7 @@ fn validate_group<'a>(
             let rejections = associations
                 .filter(|it| references_group(&it.metadata, &it.spec.group_ref.name, group))
                 .map(|it| {
-                    it.reject(
-                        GROUP_REF_FIELD_PATH,
-                        RejectionReason::InvalidReference,
-                        message,
-                    )
+                    it.reject(GROUP_REF_FIELD_PATH, RejectionReason::InvalidReference, message)
                 });
             (None, Err(rejections.collect()))
         }
@@ -187,12 +177,7 @@ fn validate_group<'a>(
         }
         Err(rejection) => (None, Err(vec![rejection])),
     };
-    GroupValidation {
-        group,
-        host,
-        outcome,
-        members: Vec::new(),
-    }
+    GroupValidation { group, host, outcome, members: Vec::new() }
 }
 
 fn check_nat_traversal(member: &GroupMember, group: &GetVpnGroup) -> Result<(), Rejection> {
@@ -249,10 +234,8 @@ fn require_authorization_on_shared_key_servers(
                 "may not be 'Disabled' while `{}` uses the same key servers; specify which members may join this group",
                 name_or_empty(&guest.metadata)
             );
-            let (field, reason) = (
-                "spec.authorization.mode",
-                RejectionReason::AuthorizationRequired,
-            );
+            let (field, reason) =
+                ("spec.authorization.mode", RejectionReason::AuthorizationRequired);
             Err(vec![group.reject(field, reason, message)])
         }
         _ => Ok(()),
@@ -293,11 +276,7 @@ fn check_key_server_order(member: &GroupMember, host: &GetVpnGroup) -> Result<()
     };
     let message =
         format!("refers to key server {out_of_range}, but the group has {count}, numbered from 0");
-    Err(member.reject(
-        "spec.keyServerOrder",
-        RejectionReason::InvalidValue,
-        message,
-    ))
+    Err(member.reject("spec.keyServerOrder", RejectionReason::InvalidValue, message))
 }
 
 /// Returns `(group, key server pod labels)` for each group that owns key servers.

@@ -59,18 +59,13 @@ pub fn next_encrypted_namespaces(
             None => group.spec.migration.is_none() && pods.is_some_and(|it| it.injected > 0),
         }
     };
-    let present: BTreeSet<_> = members
-        .iter()
-        .flat_map(|it| &it.metadata.namespace)
-        .collect();
+    let present: BTreeSet<_> = members.iter().flat_map(|it| &it.metadata.namespace).collect();
     let kept = encrypted_namespaces(group)
         .filter(|it| is_allowed(it) && (present.contains(it) || denies_opt_out(group, it)));
     let completed = members.iter().filter(has_completed);
     let completed = completed.flat_map(|it| &it.metadata.namespace);
     // Whoever owns the group's own namespace can edit the group.
-    let all = kept
-        .chain(completed)
-        .filter(|it| group.metadata.namespace.as_ref() != Some(it));
+    let all = kept.chain(completed).filter(|it| group.metadata.namespace.as_ref() != Some(it));
     let all = BTreeSet::from_iter(all).into_iter();
     all.take(MAX_ENCRYPTED_NAMESPACES).cloned().collect()
 }

@@ -197,11 +197,7 @@ pub fn build_status_pod_selectors<'a>(
             group_sharing::references_local_group(member, group) && !should_leave(member)
         })
         .filter(|member| {
-            member
-                .spec
-                .pod_selector
-                .iter()
-                .all(|selector| selector.match_expressions.is_empty())
+            member.spec.pod_selector.iter().all(|selector| selector.match_expressions.is_empty())
         });
     let selectors = SelectorIndex::new(group_members.take(MAX_SELECTORS));
     let selector = |member: &&GroupMember| {
@@ -230,11 +226,7 @@ fn is_selected_by(pod: PodLabels<'_>, member: &GroupMember) -> bool {
 /// Kubernetes Events, which other users read.
 pub(crate) fn sanitize_name(name: &str) -> &str {
     let is_allowed = |byte: u8| byte.is_ascii_alphanumeric() || b"-._".contains(&byte);
-    if name.len() <= 253 && name.bytes().all(is_allowed) {
-        name
-    } else {
-        "?"
-    }
+    if name.len() <= 253 && name.bytes().all(is_allowed) { name } else { "?" }
 }
 
 pub(crate) fn group_member_name(member: &GroupMember) -> String {
@@ -261,10 +253,7 @@ mod tests {
         let labels = [("app", "a-0"), ("part-of", "shop")];
         let labels = labels.map(|(label, value)| (label.to_owned(), value.to_owned()));
         let (labels, annotations) = (BTreeMap::from(labels), BTreeMap::new());
-        let pod = PodLabels {
-            labels: &labels,
-            annotations: &annotations,
-        };
+        let pod = PodLabels { labels: &labels, annotations: &annotations };
         for count in [1, 10, 1_000] {
             let members: Vec<GroupMember> = (0..count).map(member).collect();
             let selectors = SelectorIndex::new(&members);

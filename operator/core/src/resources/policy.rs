@@ -143,10 +143,7 @@ pub fn summarize(policy: &GroupPolicy) -> PolicySummary {
             .rules()
             .filter(|rule| rule.name.starts_with(IMPLICIT_RULE_NAME_PREFIX))
             .count(),
-        pair_keys: policy
-            .pair_associations()
-            .map(|it| it.name.clone())
-            .collect(),
+        pair_keys: policy.pair_associations().map(|it| it.name.clone()).collect(),
         revision: compute_revision_hash(policy),
         gdoi_losses: policy.gdoi_losses(),
     }
@@ -181,19 +178,13 @@ pub(crate) fn convert_int_field<T: TryFrom<i32>>(
     field: &'static str,
     value: i32,
 ) -> Result<T, BuildError> {
-    T::try_from(value).map_err(|_| BuildError::OutOfRange {
-        field,
-        value: value.into(),
-    })
+    T::try_from(value).map_err(|_| BuildError::OutOfRange { field, value: value.into() })
 }
 
 fn seconds_to_millis(field: &'static str, seconds: i32) -> Result<u32, BuildError> {
     convert_int_field::<u32>(field, seconds)?
         .checked_mul(1000)
-        .ok_or(BuildError::OutOfRange {
-            field,
-            value: seconds.into(),
-        })
+        .ok_or(BuildError::OutOfRange { field, value: seconds.into() })
 }
 
 fn build_rekey_exemption_rule(address: IpAddr) -> Rule {
@@ -217,10 +208,8 @@ fn build_rekey_policy(validated: &ValidatedGroup<'_>) -> Result<RekeyPolicy, Bui
     let transport = match rekey.transport {
         Transport::Unicast => RekeyTransport::Unicast,
         Transport::Multicast => {
-            let multicast = rekey
-                .multicast
-                .as_ref()
-                .ok_or(BuildError::Missing("rekey.multicast"))?;
+            let multicast =
+                rekey.multicast.as_ref().ok_or(BuildError::Missing("rekey.multicast"))?;
             RekeyTransport::Multicast {
                 address: multicast
                     .address
@@ -280,9 +269,7 @@ fn build_sa_policy(
         rules.extend(expand_rule(rule).map_err(rule_error)?);
     }
     let seconds = spec.lifetime_seconds.unwrap_or(traffic.lifetime_seconds);
-    let kilobytes = spec
-        .lifetime_kilobytes
-        .unwrap_or(traffic.lifetime_kilobytes);
+    let kilobytes = spec.lifetime_kilobytes.unwrap_or(traffic.lifetime_kilobytes);
     Ok(SecurityAssociationPolicy {
         name,
         order: convert_int_field("order", spec.order)?,
@@ -297,16 +284,14 @@ fn build_sa_policy(
             Encryption::Aes128CbcSha1 => EspEncryption::Aes128CbcSha1,
         },
         lifetime_ms: u64::from(seconds_to_millis("lifetimeSeconds", seconds)?),
-        lifetime_kilobytes: u64::try_from(kilobytes).map_err(|_| BuildError::OutOfRange {
-            field: "lifetimeKilobytes",
-            value: kilobytes,
-        })?,
+        lifetime_kilobytes: u64::try_from(kilobytes)
+            .map_err(|_| BuildError::OutOfRange { field: "lifetimeKilobytes", value: kilobytes })?,
         anti_replay: match spec.anti_replay.mode {
             AntiReplayMode::Disabled => AntiReplay::Disabled,
             AntiReplayMode::Counter => AntiReplay::Counter,
-            AntiReplayMode::TimeBased => AntiReplay::TimeBased {
-                window_ms: anti_replay_window_ms(association)?,
-            },
+            AntiReplayMode::TimeBased => {
+                AntiReplay::TimeBased { window_ms: anti_replay_window_ms(association)? }
+            }
         },
         encapsulation: match spec.transform.encapsulation {
             Form::Udp => Encapsulation::Udp,

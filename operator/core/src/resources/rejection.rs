@@ -72,10 +72,7 @@ impl Rejection {
     /// Returns whether the object references a missing or unusable group, which only a user can
     /// fix.
     pub(crate) fn is_invalid_reference(&self) -> bool {
-        matches!(
-            self.reason,
-            RejectionReason::GroupNotFound | RejectionReason::InvalidReference
-        )
+        matches!(self.reason, RejectionReason::GroupNotFound | RejectionReason::InvalidReference)
     }
 }
 

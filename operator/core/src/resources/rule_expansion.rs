@@ -26,20 +26,10 @@ pub fn expand_rule(rule: &TrafficRule) -> Result<Vec<Rule>, (&'static str, FlowP
     let [v4, v6] = MEMBERS;
     let mut rules = Vec::new();
     if rule.protocol != Protocol::IcmpV6 {
-        rules.extend(build_forward_and_reverse_rules(
-            rule,
-            rule.name.clone(),
-            v4,
-            v4,
-        )?);
+        rules.extend(build_forward_and_reverse_rules(rule, rule.name.clone(), v4, v4)?);
     }
     if rule.protocol != Protocol::Icmp {
-        rules.extend(build_forward_and_reverse_rules(
-            rule,
-            format!("{}.ipv6", rule.name),
-            v6,
-            v6,
-        )?);
+        rules.extend(build_forward_and_reverse_rules(rule, format!("{}.ipv6", rule.name), v6, v6)?);
     }
     Ok(rules)
 }
@@ -94,9 +84,7 @@ pub fn is_multicast(rule: &Rule) -> bool {
 
 /// Returns whether every packet that matches `inner` also matches `outer`.
 pub fn rule_covers(outer: &Rule, inner: &Rule) -> bool {
-    outer
-        .protocol
-        .is_none_or(|number| inner.protocol == Some(number))
+    outer.protocol.is_none_or(|number| inner.protocol == Some(number))
         && outer.source.contains(&inner.source)
         && outer.destination.contains(&inner.destination)
         && covers_ports(&outer.source_ports, &inner.source_ports)
@@ -107,9 +95,7 @@ pub fn rule_covers(outer: &Rule, inner: &Rule) -> bool {
 /// all ports.
 pub fn covers_ports(outer: &[(u16, u16)], inner: &[(u16, u16)]) -> bool {
     let within = |&(low, high): &(u16, u16)| {
-        outer
-            .iter()
-            .any(|&(lowest, highest)| lowest <= low && high <= highest)
+        outer.iter().any(|&(lowest, highest)| lowest <= low && high <= highest)
     };
     outer.is_empty() || (!inner.is_empty() && inner.iter().all(within))
 }
@@ -133,9 +119,7 @@ pub fn networks_overlap(left: &IpNet, right: &IpNet) -> bool {
 
 pub fn ports_overlap(left: &[(u16, u16)], right: &[(u16, u16)]) -> bool {
     let intersects = |&(low, high): &(u16, u16)| {
-        right
-            .iter()
-            .any(|&(lowest, highest)| low <= highest && lowest <= high)
+        right.iter().any(|&(lowest, highest)| low <= highest && lowest <= high)
     };
     left.is_empty() || right.is_empty() || left.iter().any(intersects)
 }

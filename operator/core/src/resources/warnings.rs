@@ -26,12 +26,8 @@ const NON_PUBLIC_IPV4_PREFIXES: [([u8; 4], u8); 12] = [
 ];
 
 /// Non-public IPv6 networks, as `(first 32 bits, prefix length)`.
-const NON_PUBLIC_IPV6_PREFIXES: [([u16; 2], u8); 4] = [
-    ([0xfc00, 0], 7),
-    ([0xfe80, 0], 10),
-    ([0xff00, 0], 8),
-    ([0x2001, 0x0db8], 32),
-];
+const NON_PUBLIC_IPV6_PREFIXES: [([u16; 2], u8); 4] =
+    [([0xfc00, 0], 7), ([0xfe80, 0], 10), ([0xff00, 0], 8), ([0x2001, 0x0db8], 32)];
 
 /// Threshold for the prefix aggregation warning. The operator suggests merging adjacent prefixes
 /// only if a SecurityAssociation has at least this many permit rules.
@@ -74,9 +70,8 @@ pub(crate) fn collect_policy_warnings(
 /// Warns about a rule that covers public addresses. GET VPN copies the original addresses into the
 /// outer IP header, so it is suitable only for private networks.
 fn build_public_address_warning(rule: &Rule) -> Option<String> {
-    let public = [rule.source, rule.destination]
-        .into_iter()
-        .find(|network| !is_private(network))?;
+    let public =
+        [rule.source, rule.destination].into_iter().find(|network| !is_private(network))?;
     // Skip generated reverse-direction rules, whose names contain a dot. They would repeat the
     // warning for the original rule.
     // Multicast from any source is from the members.
@@ -96,12 +91,10 @@ fn is_private(network: &IpNet) -> bool {
             Ipv4Net::new(Ipv4Addr::from(*address), *length)
                 .is_ok_and(|private| private.contains(network))
         }),
-        IpNet::V6(network) => NON_PUBLIC_IPV6_PREFIXES
-            .iter()
-            .any(|([first, second], length)| {
-                let address = Ipv6Addr::new(*first, *second, 0, 0, 0, 0, 0, 0);
-                Ipv6Net::new(address, *length).is_ok_and(|private| private.contains(network))
-            }),
+        IpNet::V6(network) => NON_PUBLIC_IPV6_PREFIXES.iter().any(|([first, second], length)| {
+            let address = Ipv6Addr::new(*first, *second, 0, 0, 0, 0, 0, 0);
+            Ipv6Net::new(address, *length).is_ok_and(|private| private.contains(network))
+        }),
     }
 }
 
@@ -131,11 +124,7 @@ fn build_missing_reverse_rule_warning(rule: &Rule, permits: &[Rule]) -> Option<S
 
 fn format_ports(ranges: &[(u16, u16)]) -> String {
     let formatted = format_port_ranges(ranges);
-    if formatted.is_empty() {
-        String::new()
-    } else {
-        format!(" port {}", formatted.join(", "))
-    }
+    if formatted.is_empty() { String::new() } else { format!(" port {}", formatted.join(", ")) }
 }
 
 /// Suggests replacing many rules for adjacent networks with a few aggregated prefixes.

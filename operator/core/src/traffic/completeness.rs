@@ -92,10 +92,7 @@ impl Completeness {
                     && (pod.is_running || (pod.is_finished && !pod.is_terminating));
             }
         }
-        let mut summary = Summary {
-            until: now,
-            ..Summary::default()
-        };
+        let mut summary = Summary { until: now, ..Summary::default() };
         self.0.retain(|uid, member| {
             let pod = present.get(uid.as_str()).copied();
             member.update(pod, contacts.get(uid), since, now);

@@ -45,12 +45,7 @@ const fn kind(
     summary: &'static str,
     remedy: &'static str,
 ) -> DropKind {
-    DropKind {
-        label,
-        level,
-        summary,
-        remedy,
-    }
+    DropKind { label, level, summary, remedy }
 }
 
 #[rustfmt::skip]

@@ -56,19 +56,13 @@ impl Ledger {
                     slots.iter().any(Option::is_some)
                 });
             }
-            self.address_edges = self
-                .edges()
-                .filter(|it| it.peer_kind == PeerKind::Address)
-                .count();
+            self.address_edges =
+                self.edges().filter(|it| it.peer_kind == PeerKind::Address).count();
         }
     }
 
     pub(super) fn restart(&mut self, start: i64) {
-        *self = Self {
-            since: start,
-            slot: self.slot,
-            ..Self::default()
-        };
+        *self = Self { since: start, slot: self.slot, ..Self::default() };
     }
 
     /// Lists the edges, without their bytes.

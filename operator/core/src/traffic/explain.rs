@@ -55,11 +55,7 @@ impl fmt::Display for PolicyMatch<'_> {
                     Action::Permit => "encrypts it",
                     Action::Deny => "leaves it unencrypted",
                 };
-                write!(
-                    formatter,
-                    "rule `{}` of `{association}` {effect}",
-                    rule.name
-                )
+                write!(formatter, "rule `{}` of `{association}` {effect}", rule.name)
             }
             Self::MissingMirror { association, rule } => write!(
                 formatter,
@@ -67,10 +63,7 @@ impl fmt::Display for PolicyMatch<'_> {
                  encrypts only the reverse direction: a rule from {} to {} is missing",
                 rule.name, rule.destination, rule.source
             ),
-            Self::NoRule => write!(
-                formatter,
-                "no rule matches, so the packet is sent unencrypted"
-            ),
+            Self::NoRule => write!(formatter, "no rule matches, so the packet is sent unencrypted"),
         }
     }
 }
@@ -90,12 +83,8 @@ pub fn rules_in_order(policy: &GroupPolicy) -> Vec<(&str, &Rule)> {
 /// the group policy.
 pub fn find_matching_rule<'a>(policy: &'a GroupPolicy, flow: &Flow) -> PolicyMatch<'a> {
     let rules = rules_in_order(policy);
-    let first_match = |flow: &Flow| {
-        rules
-            .iter()
-            .copied()
-            .find(|(_, rule)| rule_matches(rule, flow))
-    };
+    let first_match =
+        |flow: &Flow| rules.iter().copied().find(|(_, rule)| rule_matches(rule, flow));
     if let Some((association, rule)) = first_match(flow) {
         return PolicyMatch::Rule { association, rule };
     }
@@ -111,14 +100,10 @@ pub fn find_matching_rule<'a>(policy: &'a GroupPolicy, flow: &Flow) -> PolicyMat
 pub fn rule_matches(rule: &Rule, flow: &Flow) -> bool {
     let port_matches = |ranges: &[(u16, u16)], port: Option<u16>| {
         ranges.is_empty()
-            || port.is_some_and(|port| {
-                ranges
-                    .iter()
-                    .any(|(low, high)| (*low..=*high).contains(&port))
-            })
+            || port
+                .is_some_and(|port| ranges.iter().any(|(low, high)| (*low..=*high).contains(&port)))
     };
-    rule.protocol
-        .is_none_or(|protocol| protocol == flow.protocol)
+    rule.protocol.is_none_or(|protocol| protocol == flow.protocol)
         && rule.matches_pods(flow.source, flow.destination)
         && port_matches(&rule.source_ports, flow.ports.map(|(from, _)| from))
         && port_matches(&rule.destination_ports, flow.ports.map(|(_, to)| to))

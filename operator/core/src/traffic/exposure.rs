@@ -38,10 +38,8 @@ pub fn build_status<'a>(
         omitted = omitted.saturating_add(report.omitted_flows as usize);
     }
     let omitted = omitted.saturating_add(last_seen.len().saturating_sub(MAX_EXPOSED_FLOWS));
-    let flows = last_seen
-        .into_iter()
-        .take(MAX_EXPOSED_FLOWS)
-        .map(|((flow, workload), seen)| ExposedFlow {
+    let flows =
+        last_seen.into_iter().take(MAX_EXPOSED_FLOWS).map(|((flow, workload), seen)| ExposedFlow {
             workload: workload.chars().take(253).collect(),
             peer: flow.peer.to_string(),
             direction: flow.direction,
@@ -70,10 +68,10 @@ pub fn build_status<'a>(
 }
 
 fn strip_timestamps(status: &ExposureStatus) -> impl PartialEq + use<> {
-    let flows = status.flows.iter().map(|it| ExposedFlow {
-        last_seen_time: Time(Default::default()),
-        ..it.clone()
-    });
+    let flows = status
+        .flows
+        .iter()
+        .map(|it| ExposedFlow { last_seen_time: Time(Default::default()), ..it.clone() });
     (
         flows.collect::<Vec<_>>(),
         status.overflow_time.is_some(),

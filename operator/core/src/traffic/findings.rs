@@ -21,10 +21,9 @@ impl Findings {
     /// Adds what another leader has written.
     pub(super) fn restore(&mut self, evidence: &Evidence) {
         self.was_covered = true;
-        for (list, stored) in [
-            (&mut self.left_out, &evidence.left_out),
-            (&mut self.plaintext, &evidence.plaintext),
-        ] {
+        for (list, stored) in
+            [(&mut self.left_out, &evidence.left_out), (&mut self.plaintext, &evidence.plaintext)]
+        {
             for finding in stored {
                 insert(list, finding.clone());
             }
@@ -70,10 +69,7 @@ impl Findings {
         }
         self.was_covered |= pods.is_empty();
         for name in pods.iter().take(Evidence::MAX_LIST_LEN) {
-            insert(
-                &mut self.left_out,
-                Finding::new(*name, to_time(now.max(self.since))),
-            );
+            insert(&mut self.left_out, Finding::new(*name, to_time(now.max(self.since))));
         }
     }
 
@@ -83,9 +79,8 @@ impl Findings {
         let mut evidence = Evidence::new(to_time(self.since), to_time(until));
         evidence.left_out.clone_from(&self.left_out);
         evidence.plaintext.clone_from(&self.plaintext);
-        evidence.missing = (missing.chain(self.overflows.iter().cloned()))
-            .take(Evidence::MAX_LIST_LEN)
-            .collect();
+        evidence.missing =
+            (missing.chain(self.overflows.iter().cloned())).take(Evidence::MAX_LIST_LEN).collect();
         evidence
     }
 }

@@ -85,15 +85,19 @@ impl Ledgers {
         let findings = entry.findings.plaintext().iter();
         let last_finding = (findings.clone().map(|found| found.last_time.0.as_second())).max();
         let findings = list_namespaces(findings.map(|found| (&found.peer, found.treatment)));
-        let [last_edge, last_finding] = [
-            (edges, entry.ledger.last_unexplained()),
-            (findings, last_finding),
-        ]
-        .map(|(namespaces, last)| {
-            let last = last?;
-            let end = self.find_end_of_migrations(member, namespaces?, &members_in_namespace, now);
-            (last <= end? + MAX_DATING_ERROR_SECONDS).then_some(last)
-        });
+        let [last_edge, last_finding] =
+            [(edges, entry.ledger.last_unexplained()), (findings, last_finding)].map(
+                |(namespaces, last)| {
+                    let last = last?;
+                    let end = self.find_end_of_migrations(
+                        member,
+                        namespaces?,
+                        &members_in_namespace,
+                        now,
+                    );
+                    (last <= end? + MAX_DATING_ERROR_SECONDS).then_some(last)
+                },
+            );
         let entry = self.update(member, now);
         if last_edge.is_some() {
             entry.ledger.restart(now);
@@ -119,11 +123,7 @@ impl Ledgers {
         edges: &[(Edge, i64)],
         now: i64,
     ) -> bool {
-        let contact = Contact {
-            time: now,
-            sends_last: counts.sends_last,
-            is_last: counts.is_last,
-        };
+        let contact = Contact { time: now, sends_last: counts.sends_last, is_last: counts.is_last };
         self.contacts.insert(sender.uid.clone(), contact);
         (self.senders).insert(sender.uid.clone(), (sender.clone(), now));
         let mut has_changed = false;

@@ -112,8 +112,7 @@ pub fn judge<'a>(members: impl IntoIterator<Item = &'a GroupMember>, now: i64) -
 impl Judgement {
     fn add_traffic(&mut self, namespace: &str, traffic: &TrafficStatus) {
         self.reporting_members += traffic.reporting.unsigned_abs() as usize;
-        self.exclusions
-            .extend(traffic.edges.iter().filter_map(describe_exclusion));
+        self.exclusions.extend(traffic.edges.iter().filter_map(describe_exclusion));
         let Some(evidence) = &traffic.evidence else {
             return;
         };

@@ -25,11 +25,7 @@ fn advance(
     reported: Option<Step>,
     change: fn(&mut AnnouncementInputs<'_>),
 ) -> (Step, &'static str) {
-    let member = Member {
-        name: "shop/web".to_owned(),
-        step: reported,
-        has_other_groups: false,
-    };
+    let member = Member { name: "shop/web".to_owned(), step: reported, has_other_groups: false };
     let mut inputs = AnnouncementInputs {
         group,
         members: vec![member],
@@ -66,19 +62,9 @@ fn a_step_starts_only_when_every_member_has_taken_the_one_before() {
         (true, listening, Some(None), (listening, "MembersBehind")),
         (true, listening, None, (listening, "MembersBehind")),
         (true, listening, Some(listening), (announcing, "Starting")),
-        (
-            true,
-            announcing,
-            Some(listening),
-            (announcing, "MembersBehind"),
-        ),
+        (true, announcing, Some(listening), (announcing, "MembersBehind")),
         (true, announcing, Some(announcing), (checking, "Starting")),
-        (
-            true,
-            checking,
-            Some(announcing),
-            (checking, "MembersBehind"),
-        ),
+        (true, checking, Some(announcing), (checking, "MembersBehind")),
         (true, checking, Some(checking), (enforced, "Enforced")),
         (true, enforced, None, (enforced, "Enforced")),
         (true, enforced, Some(None), (enforced, "MembersBehind")),
@@ -116,12 +102,8 @@ fn members_never_check_without_the_list_of_allowed_protocols() {
 
 #[test]
 fn members_keep_checking_while_a_policy_relies_on_it() {
-    let found = advance(
-        &group(false, Some(Enforced)),
-        Some(Some(Checking)),
-        |inputs| {
-            inputs.reliance = Some("a policy".to_owned());
-        },
-    );
+    let found = advance(&group(false, Some(Enforced)), Some(Some(Checking)), |inputs| {
+        inputs.reliance = Some("a policy".to_owned());
+    });
     assert_eq!(found, (Some(Enforced), "StillNeeded"));
 }

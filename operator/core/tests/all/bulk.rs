@@ -33,11 +33,8 @@ fn pod_config(objects: &Manifests, member_index: usize, pod: usize) -> WatchResp
         links: Vec::new(),
     };
     let name = format!("web-{pod}");
-    let identity = PodIdentity {
-        name: &name,
-        namespace: "wan",
-        addresses: &[IpAddr::from([10, 244, 1, 9])],
-    };
+    let identity =
+        PodIdentity { name: &name, namespace: "wan", addresses: &[IpAddr::from([10, 244, 1, 9])] };
     let environment = MemberEnvironment::default();
     build_pod_config(identity, &[membership], &environment, &Services::default())
         .expect("the inputs are complete")
@@ -70,11 +67,7 @@ fn key_server_order_change_reaches_every_pod_and_changes_nothing_else() {
         assert_eq!(order[0], "10.244.0.10:848");
         assert_eq!(
             reordered[..3],
-            [
-                json!("10.244.0.12:848"),
-                json!("10.244.0.10:848"),
-                json!("10.244.0.11:848")
-            ]
+            [json!("10.244.0.12:848"), json!("10.244.0.10:848"), json!("10.244.0.11:848")]
         );
     }
 }
@@ -144,11 +137,7 @@ fn spread_selection_distributes_pods_evenly_across_key_servers() {
         let mut first = std::collections::BTreeMap::new();
         for pod in 0..300 {
             let (_, order) = split_key_servers(&pod_config(&objects, 0, pod));
-            assert_eq!(
-                order.len(),
-                4,
-                "the list has all three key servers, then the Service"
-            );
+            assert_eq!(order.len(), 4, "the list has all three key servers, then the Service");
             assert_eq!(order[3], "10.96.0.20:4500");
             let same = split_key_servers(&pod_config(&objects, 0, pod)).1;
             assert_eq!(order, same, "a pod always gets the same order");
@@ -160,8 +149,5 @@ fn spread_selection_distributes_pods_evenly_across_key_servers() {
     let spread = count_first_choices("Spread");
     assert_eq!(spread.len(), 3);
     // Each key server is the first choice of 25% to 42% of the pods.
-    assert!(
-        spread.values().all(|count| (75..=126).contains(count)),
-        "{spread:?}"
-    );
+    assert!(spread.values().all(|count| (75..=126).contains(count)), "{spread:?}");
 }

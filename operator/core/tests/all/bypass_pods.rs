@@ -14,9 +14,7 @@ fn select(flow: Value) -> Vec<String> {
     let flow: PodFlow = serde_json::from_value(flow).expect("a flow");
     let labels = |pairs: &[(&str, &str)]| -> Labels {
         let pairs = pairs.iter();
-        pairs
-            .map(|(name, value)| ((*name).to_owned(), (*value).to_owned()))
-            .collect()
+        pairs.map(|(name, value)| ((*name).to_owned(), (*value).to_owned())).collect()
     };
     let edge = labels(&[("kubernetes.io/metadata.name", "edge"), ("tier", "front")]);
     let shop = labels(&[("kubernetes.io/metadata.name", "shop")]);
@@ -29,10 +27,9 @@ fn select(flow: Value) -> Vec<String> {
     ];
     let pods = pods.iter().filter(|(_, labels)| selects_pod(&flow, labels));
     let pods = Vec::from_iter(pods.map(|(name, _)| *name)).join(",");
-    (all.iter()
-        .filter(|(name, labels)| selects_namespace(&flow, "shop", name, labels)))
-    .map(|(name, _)| format!("{name}: {pods}"))
-    .collect()
+    (all.iter().filter(|(name, labels)| selects_namespace(&flow, "shop", name, labels)))
+        .map(|(name, _)| format!("{name}: {pods}"))
+        .collect()
 }
 
 #[test]
@@ -45,10 +42,7 @@ fn selectors_follow_network_policy_semantics() {
         ],
     });
     let selected = "ingress";
-    assert_eq!(
-        select(json!({ "name": "a", "podSelector": pods })),
-        [format!("shop: {selected}")]
-    );
+    assert_eq!(select(json!({ "name": "a", "podSelector": pods })), [format!("shop: {selected}")]);
     let namespaces = |selector: Value| {
         select(json!({ "name": "a", "namespaceSelector": selector, "podSelector": pods }))
     };
@@ -57,14 +51,8 @@ fn selectors_follow_network_policy_semantics() {
     assert_eq!(namespaces(by_name), edge);
     for (expression, expected) in [
         (json!({ "key": "tier", "operator": "Exists" }), 1),
-        (
-            json!({ "key": "tier", "operator": "In", "values": ["front"] }),
-            1,
-        ),
-        (
-            json!({ "key": "tier", "operator": "NotIn", "values": ["back"] }),
-            2,
-        ),
+        (json!({ "key": "tier", "operator": "In", "values": ["front"] }), 1),
+        (json!({ "key": "tier", "operator": "NotIn", "values": ["back"] }), 2),
         (json!({ "key": "none", "operator": "DoesNotExist" }), 2),
         (json!({ "key": "none", "operator": "Exists" }), 0),
     ] {
@@ -85,10 +73,8 @@ fn flows(peers: &[&[&str]]) -> Value {
     let objects = load(&text);
     let member: &GroupMember = objects.members.first().expect("a GroupMember");
     let address = |text: &&str| text.parse::<IpAddr>().expect("an address");
-    let peers: Vec<Vec<IpAddr>> = peers
-        .iter()
-        .map(|peers| peers.iter().map(address).collect())
-        .collect();
+    let peers: Vec<Vec<IpAddr>> =
+        peers.iter().map(|peers| peers.iter().map(address).collect()).collect();
     json!(convert_bypass_pods_to_cidrs(member, &peers).spec.bypass)
 }
 
@@ -105,10 +91,6 @@ fn generates_flows_only_for_resolved_pod_addresses() {
     let own = json!({ "name": "own", "protocol": "Any" });
     assert_eq!(flows(&[&[]]), json!([own]));
     let found = flows(&[&["fd00::9", "10.0.0.5", "10.0.0.4", "10.0.0.7"]]);
-    let expected = [
-        flow(0, "10.0.0.4/31"),
-        flow(1, "10.0.0.7/32"),
-        flow(2, "fd00::9/128"),
-    ];
+    let expected = [flow(0, "10.0.0.4/31"), flow(1, "10.0.0.7/32"), flow(2, "fd00::9/128")];
     assert_eq!(found, json!([own, expected[0], expected[1], expected[2]]));
 }

@@ -42,10 +42,7 @@ fn period_slides_and_restarts() {
         ledger.advance(START, now);
         ledger.add(edge(Treatment::Migrating, 80), now);
     }
-    assert_eq!(
-        [3599, 3600].map(|it| edges_at(&mut ledger, START, START + it)[0].bytes),
-        [20, 10]
-    );
+    assert_eq!([3599, 3600].map(|it| edges_at(&mut ledger, START, START + it)[0].bytes), [20, 10]);
     assert_eq!(edges_at(&mut ledger, START + 3700, START + 3700), []);
     assert!(!ledger.add(edge(Treatment::Migrating, 80), START + 3699));
 }
@@ -54,12 +51,8 @@ fn period_slides_and_restarts() {
 fn overflow_keeps_bytes_and_verdicts_within_the_schema() {
     let mut ledger = Ledger::default();
     ledger.advance(START, START);
-    let treatments = [
-        Treatment::Encrypted,
-        Treatment::Exception,
-        Treatment::NoRule,
-        Treatment::NetworkPolicy,
-    ];
+    let treatments =
+        [Treatment::Encrypted, Treatment::Exception, Treatment::NoRule, Treatment::NetworkPolicy];
     for treatment in treatments {
         for number in 0..2000 {
             let mut edge = edge(treatment, 80);
@@ -71,11 +64,7 @@ fn overflow_keeps_bytes_and_verdicts_within_the_schema() {
     assert!(edges.len() <= 1024 && edges.iter().any(|it| it.peer_kind == PeerKind::Overflow));
     for treatment in treatments {
         assert_eq!(
-            edges
-                .iter()
-                .filter(|it| it.treatment == treatment)
-                .map(|it| it.bytes)
-                .sum::<i64>(),
+            edges.iter().filter(|it| it.treatment == treatment).map(|it| it.bytes).sum::<i64>(),
             20_000
         );
     }
@@ -86,10 +75,7 @@ fn the_ports_of_one_pair_hide_no_other_pair() {
     let mut ledger = Ledger::default();
     ledger.advance(START, START);
     (1..=600).for_each(|port| _ = ledger.add(edge(Treatment::Encrypted, port), START));
-    let other = Edge {
-        workload: "other".to_owned(),
-        ..edge(Treatment::Encrypted, 80)
-    };
+    let other = Edge { workload: "other".to_owned(), ..edge(Treatment::Encrypted, 80) };
     ledger.add(other.clone(), START);
     let edges = ledger.sum_edges();
     assert!(edges.len() < 20 && edges.contains(&other), "{edges:?}");
@@ -116,14 +102,9 @@ fn plaintext_names_its_exception() {
         (Some("preset.cluster-dns-1"), Some("preset ClusterDNS")),
         (Some("invented"), None),
     ] {
-        let flow = CountedFlow {
-            bypass: bypass.map(str::to_owned),
-            ..flow(Treatment::Exception, 22)
-        };
+        let flow =
+            CountedFlow { bypass: bypass.map(str::to_owned), ..flow(Treatment::Exception, 22) };
         let edge = build_edge(&pod(), &[&all.members[0]], Some(&policy), (&flow, 1), None);
-        assert_eq!(
-            (edge.workload.as_str(), edge.exception.as_deref()),
-            ("backup", expected)
-        );
+        assert_eq!((edge.workload.as_str(), edge.exception.as_deref()), ("backup", expected));
     }
 }

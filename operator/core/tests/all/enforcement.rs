@@ -20,11 +20,7 @@ fn group() -> GetVpnGroup {
 
 /// `state` is a migration step, or the reason of the condition `Registered`.
 fn member(namespace: &str, state: &str) -> GroupMember {
-    let step = if state == "NoSidecar" {
-        "Strict"
-    } else {
-        state
-    };
+    let step = if state == "NoSidecar" { "Strict" } else { state };
     let condition = json!({
         "type": "Registered", "status": "False", "reason": state, "message": "", "lastTransitionTime": time(0),
     });
@@ -42,13 +38,7 @@ fn record(states: &[[&str; 2]]) -> [Value; 2] {
             (["shop", "data"].into_iter().zip(states)).filter(|(_, state)| !state.is_empty());
         let members = Vec::from_iter(present.map(|(namespace, state)| member(namespace, state)));
         let members = Vec::from_iter(&members);
-        enforcement::update(
-            &mut enforced,
-            &mut interruptions,
-            &group(),
-            &members,
-            &time(second),
-        );
+        enforcement::update(&mut enforced, &mut interruptions, &group(), &members, &time(second));
     }
     [json!(enforced), json!(interruptions)]
 }
@@ -60,14 +50,7 @@ fn an_interruption_is_listed_and_restarts_the_enforcement() {
         ("NoSidecar", "PodsLeftOut"),
         ("", "NoGroupMember"),
     ] {
-        let states = [
-            "InboundOnly",
-            "Bidirectional",
-            lapse,
-            lapse,
-            "Strict",
-            "Strict",
-        ];
+        let states = ["InboundOnly", "Bidirectional", lapse, lapse, "Strict", "Strict"];
         let [enforced, interruptions] = record(&states.map(|shop| [shop, "Bidirectional"]));
         let since =
             |namespace, second| json!({ "namespace": namespace, "sinceTime": time(second) });

@@ -41,32 +41,19 @@ fn every_example_becomes_a_valid_policy() {
             let validated =
                 group::validate_with_associations(resource, &manifests.security_associations)
                     .unwrap_or_else(|errors| panic!("{file}: {errors:?}"));
-            assert!(
-                validated.rejections.is_empty(),
-                "{file}: {:?}",
-                validated.rejections
-            );
-            assert!(
-                validated.warnings.is_empty(),
-                "{file}: {:?}",
-                validated.warnings
-            );
+            assert!(validated.rejections.is_empty(), "{file}: {:?}", validated.rejections);
+            assert!(validated.warnings.is_empty(), "{file}: {:?}", validated.warnings);
             let built = policy::build(&validated).unwrap_or_else(|error| panic!("{file}: {error}"));
             assert_eq!(
                 policy::build(&validated).as_ref(),
                 Ok(&built),
                 "the same input gives the same policy"
             );
-            built
-                .validate()
-                .unwrap_or_else(|errors| panic!("{file}: {errors:?}"));
+            built.validate().unwrap_or_else(|errors| panic!("{file}: {errors:?}"));
             if let RekeyTransport::Multicast { address, .. } = built.rekey.transport {
                 let first = &built.security_associations[0].rules[0];
                 assert_eq!(first.action, Action::Deny);
-                assert!(
-                    first.destination.contains(&address),
-                    "rekeys are exempt from ESP"
-                );
+                assert!(first.destination.contains(&address), "rekeys are exempt from ESP");
             }
             seen += 1;
         }

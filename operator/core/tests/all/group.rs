@@ -12,11 +12,7 @@ fn validate_group(manifests: &Manifests) -> ValidatedGroup<'_> {
 }
 
 fn accepted(validated: &ValidatedGroup<'_>) -> Vec<String> {
-    validated
-        .associations
-        .iter()
-        .filter_map(|object| object.metadata.name.clone())
-        .collect()
+    validated.associations.iter().filter_map(|object| object.metadata.name.clone()).collect()
 }
 
 fn rejected(validated: &ValidatedGroup<'_>) -> Vec<(String, &'static str, String)> {
@@ -24,11 +20,7 @@ fn rejected(validated: &ValidatedGroup<'_>) -> Vec<(String, &'static str, String
         .rejections
         .iter()
         .map(|rejection| {
-            (
-                rejection.name.clone(),
-                rejection.reason.as_str(),
-                rejection.message.clone(),
-            )
+            (rejection.name.clone(), rejection.reason.as_str(), rejection.message.clone())
         })
         .collect()
 }
@@ -56,11 +48,7 @@ fn older_association_wins_order_conflict() {
         association("b", "voice", 10, &[&permit("a", "10.2.0.0/16")], ""),
     ];
     let mut manifests = load(&text.concat());
-    assert_eq!(
-        accepted(&validate_group(&manifests)),
-        ["a"],
-        "in a file the first counts as older"
-    );
+    assert_eq!(accepted(&validate_group(&manifests)), ["a"], "in a file the first counts as older");
     for (object, created) in manifests
         .security_associations
         .iter_mut()
@@ -89,10 +77,7 @@ fn rejects_group_without_accepted_association() {
         validate_with_associations(&manifests.groups[0], &manifests.security_associations)
             .expect_err("nothing to protect");
     assert_eq!(rejections.len(), 1);
-    assert_eq!(
-        rejections[0].reason,
-        RejectionReason::NoSecurityAssociations
-    );
+    assert_eq!(rejections[0].reason, RejectionReason::NoSecurityAssociations);
 }
 
 /// Returns `count` permit rules between different prefixes, each of which needs a mirror rule.
@@ -103,9 +88,7 @@ fn mirrored_rules(count: usize) -> Vec<String> {
 }
 
 fn symmetric_rules(count: usize) -> Vec<String> {
-    (0..count)
-        .map(|index| permit(&format!("s{index}"), &format!("10.3.{index}.0/24")))
-        .collect()
+    (0..count).map(|index| permit(&format!("s{index}"), &format!("10.3.{index}.0/24"))).collect()
 }
 
 fn refs(rules: &[String]) -> Vec<&str> {
@@ -122,10 +105,8 @@ fn a_group_has_at_most_100_permit_rules_and_200_security_associations() {
     ];
     assert_eq!(accepted(&validate_group(&load(&full.concat()))), ["a", "b"]);
 
-    let one_permit_more = [
-        full.concat(),
-        association("c", "voice", 3, &[&permit("x", "10.9.0.0/16")], ""),
-    ];
+    let one_permit_more =
+        [full.concat(), association("c", "voice", 3, &[&permit("x", "10.9.0.0/16")], "")];
     let manifests = load(&one_permit_more.concat());
     let validated = validate_group(&manifests);
     assert_eq!(accepted(&validated), ["a", "b"]);
@@ -145,14 +126,9 @@ fn a_group_has_at_most_100_permit_rules_and_200_security_associations() {
     ];
     let manifests = load(&permits.concat());
     let validated = validate_group(&manifests);
-    assert_eq!(
-        validated.rejections[0].reason,
-        RejectionReason::LimitExceeded
-    );
+    assert_eq!(validated.rejections[0].reason, RejectionReason::LimitExceeded);
     assert!(
-        validated.rejections[0]
-            .message
-            .contains("101 permit rules in the group, at most 100"),
+        validated.rejections[0].message.contains("101 permit rules in the group, at most 100"),
         "{:?}",
         validated.rejections
     );
@@ -160,11 +136,9 @@ fn a_group_has_at_most_100_permit_rules_and_200_security_associations() {
 
 #[test]
 fn mirror_and_implicit_rules_count_towards_association_limit() {
-    let unicast = [
-        group("voice", 1, ""),
-        association("a", "voice", 1, &refs(&mirrored_rules(32)), ""),
-    ]
-    .concat();
+    let unicast =
+        [group("voice", 1, ""), association("a", "voice", 1, &refs(&mirrored_rules(32)), "")]
+            .concat();
     assert_eq!(accepted(&validate_group(&load(&unicast))), ["a"]);
     let multicast = "  rekey: { transport: Multicast, multicast: { address: 239.192.0.1 } }\n";
     let text = [
@@ -177,9 +151,7 @@ fn mirror_and_implicit_rules_count_towards_association_limit() {
         validate_with_associations(&manifests.groups[0], &manifests.security_associations)
             .expect_err("65 rules");
     assert!(
-        rejections[1]
-            .message
-            .contains("there would be 65 rules in this object"),
+        rejections[1].message.contains("there would be 65 rules in this object"),
         "{rejections:?}"
     );
 }
@@ -250,10 +222,7 @@ fn rejects_association_whose_permits_are_all_shadowed() {
             "half",
             "voice",
             3,
-            &[
-                &permit("web", "10.1.0.0/16"),
-                &permit("lab", "192.168.0.0/16"),
-            ],
+            &[&permit("web", "10.1.0.0/16"), &permit("lab", "192.168.0.0/16")],
             "",
         ),
     ];
@@ -281,14 +250,8 @@ fn rejects_association_whose_permits_are_all_shadowed() {
 fn rule_is_shadowed_only_when_fully_covered() {
     for (deny, shadows) in [
         ("source: 10.0.0.0/8, destination: 10.0.0.0/8", true),
-        (
-            "source: 10.0.0.0/8, destination: 10.0.0.0/8, protocol: UDP",
-            true,
-        ),
-        (
-            "source: 10.0.0.0/8, destination: 10.0.0.0/8, protocol: TCP",
-            false,
-        ),
+        ("source: 10.0.0.0/8, destination: 10.0.0.0/8, protocol: UDP", true),
+        ("source: 10.0.0.0/8, destination: 10.0.0.0/8, protocol: TCP", false),
         (
             "source: 10.0.0.0/8, destination: 10.0.0.0/8, protocol: UDP, destinationPorts: [\"1-1023\", \"5000-6000\"]",
             true,
@@ -297,10 +260,7 @@ fn rule_is_shadowed_only_when_fully_covered() {
             "source: 10.0.0.0/8, destination: 10.0.0.0/8, protocol: UDP, destinationPorts: [\"5001-6000\"], mirror: Disabled",
             false,
         ),
-        (
-            "source: 10.1.0.0/17, destination: 10.0.0.0/8, mirror: Disabled",
-            false,
-        ),
+        ("source: 10.1.0.0/17, destination: 10.0.0.0/8, mirror: Disabled", false),
     ] {
         let text = [
             group("voice", 1, ""),
@@ -318,9 +278,7 @@ fn rule_is_shadowed_only_when_fully_covered() {
         ];
         let manifests = load(&text.concat());
         let warnings = validate_group(&manifests).warnings;
-        let shadowed = warnings
-            .iter()
-            .filter(|(_, message)| message.contains("never matches"));
+        let shadowed = warnings.iter().filter(|(_, message)| message.contains("never matches"));
         assert_eq!(shadowed.count(), usize::from(shadows), "{deny}");
     }
 }

@@ -44,14 +44,8 @@ fn truncates_long_rekey_request_to_status_limit() {
     assert_eq!(truncate_rekey_annotation(&at_limit), at_limit);
     let (one, other) = (format!("{at_limit}1"), format!("{at_limit}2"));
     assert!(truncate_rekey_annotation(&one).chars().count() <= 256);
-    assert_eq!(
-        truncate_rekey_annotation(&one),
-        truncate_rekey_annotation(&one)
-    );
-    assert_ne!(
-        truncate_rekey_annotation(&one),
-        truncate_rekey_annotation(&other)
-    );
+    assert_eq!(truncate_rekey_annotation(&one), truncate_rekey_annotation(&one));
+    assert_ne!(truncate_rekey_annotation(&one), truncate_rekey_annotation(&other));
 }
 
 /// Returns minimal status inputs for a group with the `observed` key servers.
@@ -136,10 +130,7 @@ fn reports_sa_and_implicit_rule_counts() {
         ..status_inputs(&objects.groups[0], &observed)
     });
     let reported = status.policy.expect("a policy status");
-    assert_eq!(
-        (reported.permit_rules, reported.security_associations),
-        (100, 200)
-    );
+    assert_eq!((reported.permit_rules, reported.security_associations), (100, 200));
     assert_eq!(reported.implicit_rules, 1);
 }
 
@@ -165,10 +156,7 @@ fn reports_key_server_selector_and_addresses() {
         peers.map(|peer| peer.address.clone()).collect()
     };
     let starting = key_servers([Some("10.244.1.7"), None]);
-    assert_eq!(
-        starting.selector,
-        "getvpn.dev/group=voice,getvpn.dev/role=key-server"
-    );
+    assert_eq!(starting.selector, "getvpn.dev/group=voice,getvpn.dev/role=key-server");
     assert_eq!(
         resolved(&starting),
         [Some("10.244.1.7".to_owned()), None],
@@ -176,10 +164,7 @@ fn reports_key_server_selector_and_addresses() {
     );
     let started = key_servers([Some("10.244.1.7"), Some("fd00::9")]);
     assert_eq!(started.selector, starting.selector);
-    assert_eq!(
-        resolved(&started),
-        [Some("10.244.1.7".to_owned()), Some("fd00::9".to_owned())]
-    );
+    assert_eq!(resolved(&started), [Some("10.244.1.7".to_owned()), Some("fd00::9".to_owned())]);
 }
 
 /// Returns the status of a key server with `role` in a five-node cluster whose first `reached`
@@ -219,36 +204,19 @@ fn reports_partitioned_key_servers_and_their_registration_behavior() {
     let split = || -> Vec<ServerStatus> {
         let roles = ["Primary", "Secondary", "Secondary", "NoQuorum", "NoQuorum"];
         let indexed_roles = roles.iter().enumerate();
-        indexed_roles
-            .map(|(ordinal, role)| server_status(ordinal, role, 3))
-            .collect()
+        indexed_roles.map(|(ordinal, role)| server_status(ordinal, role, 3)).collect()
     };
     let (status, reason, message) = condition_for("", split());
-    assert_eq!(
-        (status.as_str(), reason.as_str()),
-        ("True", "KeyServersCutOff")
-    );
-    assert!(
-        message.contains("voice-ks-3, voice-ks-4 without a quorum"),
-        "{message}"
-    );
-    assert!(
-        message.ends_with("new members get the current keys until they expire"),
-        "{message}"
-    );
+    assert_eq!((status.as_str(), reason.as_str()), ("True", "KeyServersCutOff"));
+    assert!(message.contains("voice-ks-3, voice-ks-4 without a quorum"), "{message}");
+    assert!(message.ends_with("new members get the current keys until they expire"), "{message}");
     let reject_spec = "  registration: { withoutQuorum: Refuse }\n";
     let (status, reason, message) = condition_for(reject_spec, split().split_off(3));
     assert_eq!((status.as_str(), reason.as_str()), ("False", "QuorumLost"));
-    assert!(
-        message.ends_with("new members cannot register"),
-        "{message}"
-    );
+    assert!(message.ends_with("new members cannot register"), "{message}");
     // A joining key server has no quorum yet, but is not partitioned because the primary reaches
     // it.
-    let joining = vec![
-        server_status(0, "Primary", 5),
-        server_status(1, "NoQuorum", 5),
-    ];
+    let joining = vec![server_status(0, "Primary", 5), server_status(1, "NoQuorum", 5)];
     assert_eq!(condition_for("", joining).1, "QuorumHealthy");
 }
 
@@ -257,10 +225,7 @@ fn does_not_report_quorum_loss_when_key_servers_were_not_queried() {
     let objects = load(&group("voice", 1, ""));
     let observed = ObservedKeyServers::default();
     let previous = GetVpnGroupStatus {
-        key_servers: Some(KeyServersStatus {
-            term: Some(3),
-            ..KeyServersStatus::default()
-        }),
+        key_servers: Some(KeyServersStatus { term: Some(3), ..KeyServersStatus::default() }),
         ..GetVpnGroupStatus::default()
     };
     let condition_for = |queried: bool| {
@@ -330,10 +295,7 @@ fn signing_key_conflict_makes_group_not_ready() {
     let blocked = status_for(Some(("SecretConflict", message.clone())));
     let condition =
         find_condition(&blocked.conditions, CONDITION_SIGNING_KEY_READY).expect("a condition");
-    assert_eq!(
-        (condition.status.as_str(), condition.reason.as_str()),
-        ("False", "SecretConflict")
-    );
+    assert_eq!((condition.status.as_str(), condition.reason.as_str()), ("False", "SecretConflict"));
     assert_eq!(condition.message, message);
     let ready = find_condition(&blocked.conditions, CONDITION_READY).expect("a condition");
     assert_eq!(ready.status, "False");
@@ -355,27 +317,17 @@ fn reports_overdue_rekey_and_expired_keys() {
         });
         let mut primary = server_status(0, "Primary", 5);
         primary.groups = vec![serde_json::from_value(view).expect("a status")];
-        let observed = ObservedKeyServers {
-            servers: [(0, primary)].into(),
-            ..ObservedKeyServers::default()
-        };
+        let observed =
+            ObservedKeyServers { servers: [(0, primary)].into(), ..ObservedKeyServers::default() };
         let status = compute_status(&status_inputs(&objects.groups[0], &observed));
         let condition =
             find_condition(&status.conditions, CONDITION_KEYS_CURRENT).expect("a condition");
         format!("{} {}", condition.status, condition.reason)
     };
     assert_eq!(observe(9_000, 0), "True Current");
-    assert_eq!(
-        observe(9_000, 59_000),
-        "True Current",
-        "a short delay is tolerated"
-    );
+    assert_eq!(observe(9_000, 59_000), "True Current", "a short delay is tolerated");
     assert_eq!(observe(9_000, 61_000), "False RekeyOverdue");
-    assert_eq!(
-        observe(0, 1_000),
-        "False RekeyOverdue",
-        "all keys have expired"
-    );
+    assert_eq!(observe(0, 1_000), "False RekeyOverdue", "all keys have expired");
 }
 
 #[test]
@@ -411,12 +363,8 @@ fn counts_lost_cluster_only_when_new_cluster_serves_group() {
     let expected = |name: &str, lost: i32| (Some(name.to_owned()), lost);
     let first = |role: &str| server(0, role, "a", true);
     assert_eq!(condition_for(vec![first("Primary")]), expected("a", 0));
-    let new_cluster = |served| {
-        vec![
-            server(0, "Primary", "b", served),
-            server(1, "Secondary", "b", served),
-        ]
-    };
+    let new_cluster =
+        |served| vec![server(0, "Primary", "b", served), server(1, "Secondary", "b", served)];
     let mut mixed = new_cluster(true);
     mixed.push(first("NoQuorum"));
     assert_eq!(
@@ -424,16 +372,8 @@ fn counts_lost_cluster_only_when_new_cluster_serves_group() {
         expected("a", 0),
         "one key server still has the old cluster ID"
     );
-    assert_eq!(
-        condition_for(Vec::new()),
-        expected("a", 0),
-        "no key server responds"
-    );
-    assert_eq!(
-        condition_for(new_cluster(false)),
-        expected("a", 0),
-        "there are no keys yet"
-    );
+    assert_eq!(condition_for(Vec::new()), expected("a", 0), "no key server responds");
+    assert_eq!(condition_for(new_cluster(false)), expected("a", 0), "there are no keys yet");
     assert_eq!(condition_for(new_cluster(true)), expected("b", 1));
     assert_eq!(condition_for(new_cluster(true)), expected("b", 1));
 }
@@ -449,10 +389,8 @@ fn not_ready_when_no_member_registers_within_grace_period() {
     });
     let mut primary = server_status(0, "Primary", 5);
     primary.groups = vec![serde_json::from_value(view).expect("a status")];
-    let observed = ObservedKeyServers {
-        servers: [(0, primary)].into(),
-        ..ObservedKeyServers::default()
-    };
+    let observed =
+        ObservedKeyServers { servers: [(0, primary)].into(), ..ObservedKeyServers::default() };
     let pod = |created: &str| {
         let pod = json!({
             "metadata": { "name": "phone", "uid": "1", "creationTimestamp": created },
@@ -470,20 +408,14 @@ fn not_ready_when_no_member_registers_within_grace_period() {
             host.replicas = 0;
         }
         for (pod, registered) in pods {
-            status_inputs
-                .members
-                .add_pod(pod, *registered, None, "", &now);
+            status_inputs.members.add_pod(pod, *registered, None, "", &now);
         }
         let status = compute_status(&status_inputs);
         let condition = find_condition(&status.conditions, CONDITION_READY).expect("a condition");
         format!("{} {}", condition.status, condition.reason)
     };
     assert_eq!(condition_for(&[]), "True Ready");
-    assert_eq!(
-        condition_for(&[(&new, false)]),
-        "True Ready",
-        "a new pod may still be starting"
-    );
+    assert_eq!(condition_for(&[(&new, false)]), "True Ready", "a new pod may still be starting");
     assert_eq!(condition_for(&[(&old, false), (&new, false)]), "True Ready");
     assert_eq!(condition_for(&[(&old, true), (&old, false)]), "True Ready");
     assert_eq!(condition_for(&[(&old, false)]), "False NoMemberRegistered");

@@ -49,10 +49,7 @@ fn accepted_message_with_members(spec: &str, members: usize) -> String {
             expanding_claims: Vec::new(),
             queried: true,
         }),
-        members: MemberCounts {
-            expected: members,
-            ..MemberCounts::default()
-        },
+        members: MemberCounts { expected: members, ..MemberCounts::default() },
         failure: None,
         transient_error: None,
         signing_key_error: None,
@@ -69,21 +66,14 @@ fn accepted_message_with_members(spec: &str, members: usize) -> String {
 // GET VPN row 216
 #[test]
 fn warns_about_dead_peer_detection_with_single_key_server() {
-    for setting in [
-        "periodSeconds: 20",
-        "retryPeriodSeconds: 3",
-        "mode: OnDemand",
-    ] {
+    for setting in ["periodSeconds: 20", "retryPeriodSeconds: 3", "mode: OnDemand"] {
         let spec = format!("  keyServers: {{ replicas: 1, deadPeerDetection: {{ {setting} }} }}\n");
         assert_eq!(
             accepted_message(&spec),
             "revision abc; `keyServers.deadPeerDetection` is ignored: a single key server has no peers to monitor"
         );
     }
-    assert_eq!(
-        accepted_message("  keyServers: { replicas: 1 }\n"),
-        "revision abc"
-    );
+    assert_eq!(accepted_message("  keyServers: { replicas: 1 }\n"), "revision abc");
 }
 
 // GET VPN row 220
@@ -120,9 +110,7 @@ fn warns_about_fields_without_effect() {
     let effective =
         "requestLimit: 500, resourceThresholdPercent: 50, proposals: [{ dhGroup: X25519 }]";
     assert_eq!(
-        accepted_message(&format!(
-            "  keyServers: {{}}\n  registration: {{ {effective} }}\n"
-        )),
+        accepted_message(&format!("  keyServers: {{}}\n  registration: {{ {effective} }}\n")),
         "revision abc"
     );
 }

@@ -7,10 +7,7 @@ use operator_core::resources::{host, namespace, policy};
 use crate::support::{association, group, load, member, permit};
 
 fn host(name: &str, addresses: &str) -> GroupMember {
-    let token = format!(
-        "{{ sha256: {}, expiryTime: '2030-01-01T00:00:00Z' }}",
-        "a".repeat(64)
-    );
+    let token = format!("{{ sha256: {}, expiryTime: '2030-01-01T00:00:00Z' }}", "a".repeat(64));
     let spec = format!(
         "  host: {{ addresses: [{addresses}], podNetworks: [10.244.0.0/16], token: {token} }}\n"
     );
@@ -25,10 +22,7 @@ const BETWEEN_MEMBERS: &str = "name: all, action: Permit, between: Members";
 
 #[test]
 fn host_cannot_claim_what_belongs_to_others() {
-    let (all, first) = (
-        group_with_rule(BETWEEN_MEMBERS),
-        host("a", "192.0.2.1/32, 10.7.0.0/16"),
-    );
+    let (all, first) = (group_with_rule(BETWEEN_MEMBERS), host("a", "192.0.2.1/32, 10.7.0.0/16"));
     for (addresses, expected) in [
         ("192.0.2.2/32, 10.7.0.0/16", "accepted"),
         ("192.0.2.2/32, 10.7.1.0/24", "host `a`"),
@@ -57,10 +51,8 @@ fn host_cannot_claim_what_belongs_to_others() {
 fn new_token_retires_the_host_that_used_the_old_one() {
     let mut member = host("db", "192.0.2.1/32");
     let first = host::current_name(&member).expect("a host");
-    member.metadata.finalizers = Some(vec![
-        "example.com/other".to_owned(),
-        host::finalizer(&first),
-    ]);
+    member.metadata.finalizers =
+        Some(vec!["example.com/other".to_owned(), host::finalizer(&first)]);
     assert!(host::is_token_used(&member) && host::retired_names(&member).is_empty());
     member.spec.host.as_mut().expect("a host").token.sha256 = "b".repeat(64);
     assert!(!host::is_token_used(&member));
@@ -69,10 +61,7 @@ fn new_token_retires_the_host_that_used_the_old_one() {
 
 #[test]
 fn host_with_a_file_is_told_that_no_rule_covers_it() {
-    for (rule, is_told) in [
-        (BETWEEN_MEMBERS, true),
-        (&permit("all", "10.0.0.0/8"), false),
-    ] {
+    for (rule, is_told) in [(BETWEEN_MEMBERS, true), (&permit("all", "10.0.0.0/8"), false)] {
         let all = group_with_rule(rule);
         let report =
             namespace::validate_resources(&all.groups, &all.security_associations, &all.members);

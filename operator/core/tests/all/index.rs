@@ -70,18 +70,10 @@ pub(crate) struct Cluster {
 impl Cluster {
     /// Creates a group, its key server, and the member pod `web-3`.
     pub(crate) fn new() -> Self {
-        let now = Now {
-            instant: Instant::now(),
-            since_epoch: Duration::ZERO,
-        };
-        let mut cluster = Self {
-            index: Index::new(Options::default()),
-            now,
-        };
+        let now = Now { instant: Instant::now(), since_epoch: Duration::ZERO };
+        let mut cluster = Self { index: Index::new(Options::default()), now };
         for kind in ObjectKind::ALL {
-            cluster
-                .index
-                .finish_list(kind, None, &BTreeSet::new(), now.instant);
+            cluster.index.finish_list(kind, None, &BTreeSet::new(), now.instant);
         }
         let spec =
             json!({ "groupID": 7, "authentication": { "mode": "Certificate" }, "keyServers": {} });
@@ -156,9 +148,7 @@ fn a_change_repeats_only_the_decisions_that_depend_on_it() {
     let pod = |host, change| Object::Pod(parse(pod(host, change)));
     let member = |change| Object::Member(parse(group_member(change)));
     let service = |name| {
-        Object::Service(parse(
-            json!({ "metadata": { "namespace": "default", "name": name } }),
-        ))
+        Object::Service(parse(json!({ "metadata": { "namespace": "default", "name": name } })))
     };
     // Each change, and whether it affects the configuration and the GroupMember's status.
     for (case, (change, expected)) in [
@@ -198,13 +188,9 @@ fn a_list_removes_what_it_lacks_and_the_address_stays_vacant_for_a_while() {
     let address = [10, 1, 0, 3].into();
     let listed = [("shop".to_owned(), "wan-ks-0".to_owned())].into();
     let now = cluster.now.instant;
-    cluster
-        .index
-        .finish_list(ObjectKind::Pod, Some("other"), &listed, now);
+    cluster.index.finish_list(ObjectKind::Pod, Some("other"), &listed, now);
     assert_eq!(cluster.view().pods(Selection::Address(address)).len(), 1);
-    cluster
-        .index
-        .finish_list(ObjectKind::Pod, None, &listed, now);
+    cluster.index.finish_list(ObjectKind::Pod, None, &listed, now);
     assert_eq!(cluster.view().pods(Selection::Node("node-1")).len(), 1);
     assert_eq!(cluster.view().vacant_addresses()[0].address, address);
     let owner = cluster.view().find_owner(address);
@@ -219,12 +205,9 @@ fn a_list_removes_what_it_lacks_and_the_address_stays_vacant_for_a_while() {
 fn an_address_that_another_pod_holds_is_not_vacant() {
     for is_taken_first in [false, true] {
         let mut cluster = Cluster::new();
-        let other = Object::Pod(parse(pod(4, |pod| {
-            pod["status"]["podIP"] = json!("10.1.0.3")
-        })));
-        let finished = Object::Pod(parse(pod(3, |pod| {
-            pod["status"]["phase"] = json!("Succeeded")
-        })));
+        let other = Object::Pod(parse(pod(4, |pod| pod["status"]["podIP"] = json!("10.1.0.3"))));
+        let finished =
+            Object::Pod(parse(pod(3, |pod| pod["status"]["phase"] = json!("Succeeded"))));
         let mut changes = [finished, other];
         changes.rotate_left(is_taken_first.into());
         changes.into_iter().for_each(|change| cluster.apply(change));
@@ -239,10 +222,7 @@ fn only_running_pods_without_host_network_join() {
         (|pod| pod["spec"]["hostNetwork"] = json!(true), false),
         (|pod| pod["status"]["podIP"] = Value::Null, false),
         (|pod| pod["status"]["phase"] = json!("Succeeded"), false),
-        (
-            |pod| pod["metadata"]["deletionTimestamp"] = json!("2030-01-01T00:00:00Z"),
-            false,
-        ),
+        (|pod| pod["metadata"]["deletionTimestamp"] = json!("2030-01-01T00:00:00Z"), false),
     ];
     for (change, joins) in changes {
         let mut cluster = Cluster::new();
@@ -288,9 +268,7 @@ fn a_pod_joins_unencrypted_only_if_its_group_member_is_at_the_first_step() {
                 json!({ "migration": { "step": step, "sinceTime": "1970-01-01T00:00:00Z" } });
             Arc::new(parse(member))
         }));
-        confirm_joining(&name, parse(pod(3, |_| ())), &members)
-            .expect("it joins")
-            .is_inbound_only
+        confirm_joining(&name, parse(pod(3, |_| ())), &members).expect("it joins").is_inbound_only
     };
     assert_eq!(
         [Some("InboundOnly"), Some("Bidirectional"), None].map(is_inbound_only),
@@ -334,9 +312,7 @@ fn a_new_group_member_starts_with_plaintext_only_for_a_pod_without_a_member() {
         )));
         let rules = json!([{ "name": "pods", "action": "Permit", "between": "Members" }]);
         let spec = json!({ "groupRef": { "name": "wan" }, "order": 1, "rules": rules });
-        cluster.apply(Object::Association(parse(
-            json!({ "metadata": metadata, "spec": spec }),
-        )));
+        cluster.apply(Object::Association(parse(json!({ "metadata": metadata, "spec": spec }))));
         let mut pending = pod(3, change);
         pending["status"] = json!({ "phase": "Pending" });
         cluster.apply(Object::Pod(parse(pending)));
@@ -351,10 +327,7 @@ fn a_new_group_member_starts_with_plaintext_only_for_a_pod_without_a_member() {
         pod["metadata"]["annotations"] = json!({});
         pod["spec"]["nodeName"] = Value::Null;
     };
-    assert_eq!(
-        first_step(unscheduled_without_sidecar),
-        (MigrationStep::InboundOnly, true)
-    );
+    assert_eq!(first_step(unscheduled_without_sidecar), (MigrationStep::InboundOnly, true));
     assert_eq!(first_step(|_| ()), (MigrationStep::Bidirectional, true));
 }
 

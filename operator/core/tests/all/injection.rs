@@ -70,11 +70,7 @@ fn load_objects() -> Manifests {
 }
 
 pub(crate) fn catalog(objects: &Manifests) -> ResourceIndex<'_> {
-    ResourceIndex::new(
-        &objects.groups,
-        &objects.security_associations,
-        &objects.members,
-    )
+    ResourceIndex::new(&objects.groups, &objects.security_associations, &objects.members)
 }
 
 /// Returns the injection decision for `pod` with the default [`objects`].

@@ -62,34 +62,18 @@ fn collector_is_configured_and_changes_template_hash() {
         let variable = traced_env.iter().find(|it| it.name == name);
         variable.and_then(|it| it.value.as_deref())
     };
-    assert_eq!(
-        value("OTEL_EXPORTER_OTLP_ENDPOINT"),
-        Some("http://collector:4318")
-    );
-    let attributes = format!(
-        "k8s.namespace.name={},k8s.pod.name=$(GETVPN_NAME)",
-        traced.namespace
-    );
+    assert_eq!(value("OTEL_EXPORTER_OTLP_ENDPOINT"), Some("http://collector:4318"));
+    let attributes = format!("k8s.namespace.name={},k8s.pod.name=$(GETVPN_NAME)", traced.namespace);
     assert_eq!(value("OTEL_RESOURCE_ATTRIBUTES"), Some(attributes.as_str()));
 
     let secure = pod(&inputs("", Some("https://collector:4318"), &[]));
     let container = &secure.containers[0];
-    let file = container
-        .env
-        .iter()
-        .flatten()
-        .find(|it| it.name == "SSL_CERT_FILE");
+    let file = container.env.iter().flatten().find(|it| it.name == "SSL_CERT_FILE");
     let file = file.and_then(|it| it.value.as_deref()).expect("a file");
     let mounts = container.volume_mounts.iter().flatten();
-    let mount = mounts
-        .into_iter()
-        .find(|it| format!("{}/ca.crt", it.mount_path) == file);
+    let mount = mounts.into_iter().find(|it| format!("{}/ca.crt", it.mount_path) == file);
     let mount = mount.expect("mounted");
-    let volume = secure
-        .volumes
-        .iter()
-        .flatten()
-        .find(|it| it.name == mount.name);
+    let volume = secure.volumes.iter().flatten().find(|it| it.name == mount.name);
     let source = volume.and_then(|it| it.config_map.as_ref());
     assert_eq!(source.map(|it| it.name.as_str()), Some("trusted"));
 
@@ -97,18 +81,13 @@ fn collector_is_configured_and_changes_template_hash() {
     let mut names = environment(&untraced).into_iter().map(|it| it.name);
     assert!(names.all(|name| !name.starts_with("OTEL_")));
     assert_ne!(template_hash(&traced), template_hash(&untraced));
-    assert_ne!(
-        template_hash(&traced),
-        template_hash(&inputs("", Some("http://other:4318"), &[]))
-    );
+    assert_ne!(template_hash(&traced), template_hash(&inputs("", Some("http://other:4318"), &[])));
 }
 
 #[test]
 fn image_pull_secrets_are_set_and_change_template_hash() {
     let (with, without) = (inputs("", None, &["registry"]), inputs("", None, &[]));
-    let references = pod(&with)
-        .image_pull_secrets
-        .expect("image pull secrets are set");
+    let references = pod(&with).image_pull_secrets.expect("image pull secrets are set");
     assert_eq!(references.len(), 1);
     assert_eq!(references[0].name, "registry");
     assert_eq!(pod(&without).image_pull_secrets, None);
@@ -184,11 +163,7 @@ fn config_includes_certificate_renewal_window() {
     assert_eq!(renew_before(""), 30 * 86_400);
     assert_eq!(renew_before("renewBeforeSeconds: 600"), 600);
     let short = "durationSeconds: 3600, renewBeforeSeconds: 3000";
-    assert_eq!(
-        renew_before(short),
-        1800,
-        "the window is capped at half the lifetime"
-    );
+    assert_eq!(renew_before(short), 1800, "the window is capped at half the lifetime");
 }
 
 /// Member pods always have certificates from the operator's CA, even if another CA issued the key
@@ -233,14 +208,8 @@ fn existing_stateful_set_keeps_only_its_claim_templates() {
     let applied = applied.expect("specified");
     let (existing, desired) = (existing.spec, desired.spec);
     let (existing, desired) = (existing.expect("specified"), desired.expect("specified"));
-    assert_ne!(
-        desired.volume_claim_templates,
-        existing.volume_claim_templates
-    );
-    assert_eq!(
-        applied.volume_claim_templates,
-        existing.volume_claim_templates
-    );
+    assert_ne!(desired.volume_claim_templates, existing.volume_claim_templates);
+    assert_eq!(applied.volume_claim_templates, existing.volume_claim_templates);
     assert_eq!(applied.template, desired.template);
 }
 
@@ -264,18 +233,12 @@ fn older_guest_wins_authentication_conflict() {
             operator_core::objects::conditions::time_from_millis(second);
     }
     let (accepted, rejected) = find_groups_sharing_key_servers(&objects.groups[0], &objects.groups);
-    let names: Vec<_> = accepted
-        .iter()
-        .filter_map(|group| group.metadata.name.as_deref())
-        .collect();
+    let names: Vec<_> =
+        accepted.iter().filter_map(|group| group.metadata.name.as_deref()).collect();
     assert_eq!(names, ["old", "same"]);
     assert_eq!(rejected.len(), 1);
     assert_eq!(rejected[0].name, "young");
-    assert!(
-        rejected[0].message.contains("`a`, the Secret of `old`"),
-        "{}",
-        rejected[0]
-    );
+    assert!(rejected[0].message.contains("`a`, the Secret of `old`"), "{}", rejected[0]);
 }
 
 #[test]
@@ -311,11 +274,7 @@ fn owns_controlled_and_restored_objects() {
     ] {
         let existing = json!({ "labels": labels, "ownerReferences": owners });
         let existing = serde_json::from_value(existing).expect("metadata");
-        assert_eq!(
-            is_owned_by_operator(&desired, &existing),
-            expected,
-            "{existing:?}"
-        );
+        assert_eq!(is_owned_by_operator(&desired, &existing), expected, "{existing:?}");
     }
 }
 
@@ -330,15 +289,10 @@ fn demotes_controller_reference_of_earlier_group() {
         )
     };
     let ((earlier, _), (current, sealing)) = (objects_for("earlier"), objects_for("now"));
-    assert_eq!(
-        merge_owner_references(&current, &current),
-        current.owner_references
-    );
+    assert_eq!(merge_owner_references(&current, &current), current.owner_references);
     let owners = merge_owner_references(&current, &earlier).expect("owners");
-    let owners: Vec<_> = owners
-        .iter()
-        .map(|owner| (owner.uid.as_str(), owner.controller))
-        .collect();
+    let owners: Vec<_> =
+        owners.iter().map(|owner| (owner.uid.as_str(), owner.controller)).collect();
     assert_eq!(owners, [("now", Some(true)), ("earlier", Some(false))]);
     assert!(is_owned_by_operator(&current, &sealing.metadata));
 }
@@ -376,13 +330,8 @@ fn restricts_images_secrets_and_external_ca_members() {
             };
             let names = certificate_name.map(|name| vec![name.to_owned()]);
             let (host, inputs) = (&objects.groups[0], inputs(extra_spec, None, &[]));
-            let found = find_violations(
-                host,
-                &inputs,
-                &restrictions,
-                "keyserver:1",
-                names.as_deref(),
-            );
+            let found =
+                find_violations(host, &inputs, &restrictions, "keyserver:1", names.as_deref());
             found.into_iter().map(|violation| violation.field).collect()
         };
     let none: [&str; 0] = [];
@@ -398,18 +347,11 @@ fn restricts_images_secrets_and_external_ca_members() {
         fields(&subjects, &[], Some("www.example.com")),
         ["spec.authentication.certificate.secretRef"]
     );
-    assert_eq!(
-        fields(user_secret, &[], Some(&own)),
-        ["spec.authorization.mode"]
-    );
+    assert_eq!(fields(user_secret, &[], Some(&own)), ["spec.authorization.mode"]);
     let image = |allowed: &[&str]| {
         let mut objects = load(&group("voice", 7, ""));
         let host = &mut objects.groups[0];
-        let key_servers = host
-            .spec
-            .key_servers
-            .as_mut()
-            .expect("the group has key servers");
+        let key_servers = host.spec.key_servers.as_mut().expect("the group has key servers");
         key_servers.image = Some("registry.example/anything:1".to_owned());
         let mut inputs = inputs("", None, &[]);
         inputs.image = "registry.example/anything:1".to_owned();

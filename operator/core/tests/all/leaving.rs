@@ -80,12 +80,8 @@ fn pods_that_are_pruned_too_do_not_step_back() {
 fn another_group_member_of_the_group_keeps_the_pods() {
     let mut cluster = Cluster::new();
     cluster.apply(Object::Member(Box::new(deleted_member(|_| ()))));
-    let count = |cluster: &Cluster, name| {
-        cluster
-            .view()
-            .pods(Selection::GroupMember("shop", name))
-            .len()
-    };
+    let count =
+        |cluster: &Cluster, name| cluster.view().pods(Selection::GroupMember("shop", name)).len();
     assert_eq!(count(&cluster, "web"), 1);
 
     cluster.apply(Object::Member(parse(group_member(|member| {
@@ -134,10 +130,7 @@ fn the_deletion_waits_while_the_group_denies_opting_out() {
         plan(&mut cluster, 99, &deleted_member(|_| ()), &[])
     };
     assert_waits_for(&plan_with(&[]), "`spec.optOut.except`");
-    assert_eq!(
-        plan_with(&["shop"]).leaving,
-        Some(LeavingPhase::StoppingEncryption)
-    );
+    assert_eq!(plan_with(&["shop"]).leaving, Some(LeavingPhase::StoppingEncryption));
 }
 
 #[test]
@@ -151,23 +144,14 @@ fn only_pods_that_have_left_let_new_pods_start_unencrypted() {
     let left = deleted_member(|member| member["status"]["leaving"] = json!("Left"));
     let staying = parse(group_member(|_| ()));
     assert!(!needs_finalizer(&left, false));
-    assert_eq!(
-        plan_namespace_record(&left, [&left]),
-        Some(NamespaceRecord::HasLeft)
-    );
+    assert_eq!(plan_namespace_record(&left, [&left]), Some(NamespaceRecord::HasLeft));
     assert_eq!(plan_namespace_record(&left, [&left, &staying]), None);
-    assert_eq!(
-        plan_namespace_record(&staying, []),
-        Some(NamespaceRecord::Joins)
-    );
+    assert_eq!(plan_namespace_record(&staying, []), Some(NamespaceRecord::Joins));
 }
 
 #[test]
 fn a_pod_in_a_marked_namespace_waits_for_its_group_member_or_its_group() {
-    let template = InjectionTemplate {
-        node_agents: true,
-        ..crate::injection::template()
-    };
+    let template = InjectionTemplate { node_agents: true, ..crate::injection::template() };
     let decide = |members: &[GroupMember], placement, has_left, change: Change| {
         let catalog = ResourceIndex::new(
             &[] as &[crds::v1alpha1::GetVpnGroup],
@@ -180,10 +164,7 @@ fn a_pod_in_a_marked_namespace_waits_for_its_group_member_or_its_group() {
             &pod,
             &catalog,
             &template,
-            NamespaceMark {
-                placement,
-                has_left,
-            },
+            NamespaceMark { placement, has_left },
         ) {
             InjectionDecision::Inject(mutation) => {
                 format!("waits for {}", mutation.members.join(","))
@@ -199,12 +180,7 @@ fn a_pod_in_a_marked_namespace_waits_for_its_group_member_or_its_group() {
     let opt_out: Change = |pod| pod["metadata"]["labels"]["getvpn.dev/inject"] = json!("disabled");
     assert_eq!(decide(&[], sidecar, false, opt_out), "NotSelected");
 
-    let on_node = parse(group_member(|member| {
-        member["spec"]["placement"] = json!("Node")
-    }));
+    let on_node = parse(group_member(|member| member["spec"]["placement"] = json!("Node")));
     assert_eq!(decide(&[on_node], node, true, |_| ()), "waits for web");
-    assert_eq!(
-        decide(&[parse(group_member(|_| ()))], sidecar, false, |_| ()),
-        "GroupNotFound"
-    );
+    assert_eq!(decide(&[parse(group_member(|_| ()))], sidecar, false, |_| ()), "GroupNotFound");
 }

@@ -61,10 +61,7 @@ fn a_site_can_claim_only_its_own_addresses() {
         ("probeTargets", json!(["10.3.0.2"])),
         ("endpoints", json!({ "shop/web:80/TCP": ["10.1.0.2:80"] })),
         ("keyServers", servers("10.1.0.3")),
-        (
-            "registrants",
-            json!({ "caBundle": "", "namespaces": ["*"] }),
-        ),
+        ("registrants", json!({ "caBundle": "", "namespaces": ["*"] })),
     ] {
         let mut sent = honest.clone();
         sent[field] = foreign;
@@ -78,15 +75,10 @@ fn a_site_can_claim_only_its_own_addresses() {
 #[test]
 fn a_link_admits_the_namespaces_that_each_site_allows() {
     let site = Site::new("east", Vec::new());
-    let mut status = LinkStatus::new(
-        site,
-        link("west", "10.1.0.0/16"),
-        parse(json!("2026-01-01T00:00:00Z")),
-    );
+    let mut status =
+        LinkStatus::new(site, link("west", "10.1.0.0/16"), parse(json!("2026-01-01T00:00:00Z")));
     let members = |namespaces: Value| {
-        Some(parse(
-            json!({ "caBundle": "", "namespaces": namespaces, "evicted": ["old.shop"] }),
-        ))
+        Some(parse(json!({ "caBundle": "", "namespaces": namespaces, "evicted": ["old.shop"] })))
     };
     status.local_members = members(Value::Null);
     assert_eq!(Access::new(&status), None);

@@ -56,37 +56,22 @@ fn expands_all_presets_by_default() {
             flow.destination.as_ref().map(|network| network.0.clone()),
         )
     };
+    assert_eq!(networks(&all[1]), (None, Some("2001:db8::1/128".to_owned())));
     assert_eq!(
-        networks(&all[1]),
-        (None, Some("2001:db8::1/128".to_owned()))
-    );
-    assert_eq!(
-        (
-            flow::parse_port_ranges(&all[1].source_ports),
-            all[1].destination_ports.len()
-        ),
+        (flow::parse_port_ranges(&all[1].source_ports), all[1].destination_ports.len()),
         (Ok(vec![(8080, 8080)]), 0),
         "the flow matches responses from the probed port"
     );
     assert_eq!(networks(&all[2]), (None, Some("10.96.0.10/32".to_owned())));
-    assert_eq!(
-        networks(&all[5]),
-        (None, Some("198.51.100.7/32".to_owned()))
-    );
+    assert_eq!(networks(&all[5]), (None, Some("198.51.100.7/32".to_owned())));
     assert_eq!(
         flow::parse_port_ranges(&all[5].destination_ports),
         Ok(vec![(848, 848), (4500, 4500)])
     );
     // For a key server behind this member, the outbound packets are the key server's responses.
+    assert_eq!(networks(&all[6]), (Some("198.51.100.7/32".to_owned()), None));
     assert_eq!(
-        networks(&all[6]),
-        (Some("198.51.100.7/32".to_owned()), None)
-    );
-    assert_eq!(
-        (
-            flow::parse_port_ranges(&all[6].source_ports),
-            all[6].destination_ports.len()
-        ),
+        (flow::parse_port_ranges(&all[6].source_ports), all[6].destination_ports.len()),
         (Ok(vec![(848, 848), (4500, 4500)]), 0)
     );
     for flow in &all {
@@ -99,20 +84,13 @@ fn expands_all_presets_by_default() {
 #[test]
 fn presets_expand_to_nothing_in_empty_environment() {
     for preset in Preset::ALL {
-        assert_eq!(
-            expand_preset(preset, &MemberEnvironment::default()),
-            [],
-            "{preset:?}"
-        );
+        assert_eq!(expand_preset(preset, &MemberEnvironment::default()), [], "{preset:?}");
     }
 }
 
 #[test]
 fn a_pod_without_probed_ports_opens_nothing_to_its_node() {
-    let no_probes = MemberEnvironment {
-        probe_ports: Vec::new(),
-        ..cluster_environment()
-    };
+    let no_probes = MemberEnvironment { probe_ports: Vec::new(), ..cluster_environment() };
     assert_eq!(expand_preset(Preset::KubeletProbes, &no_probes), []);
 }
 
@@ -124,18 +102,12 @@ fn user_flows_precede_presets_and_include_bypass_unless_excluded() {
         &member_with(&format!("{spec} }}\n")),
         &cluster_environment(),
     );
-    assert_eq!(
-        names(&included),
-        ["nfs", "ssh", "preset.cluster-dns-0", "preset.cluster-dns-1"]
-    );
+    assert_eq!(names(&included), ["nfs", "ssh", "preset.cluster-dns-0", "preset.cluster-dns-1"]);
     let excluded = flows_allowed_before_registration(
         &member_with(&format!("{spec}, localBypass: Exclude }}\n")),
         &cluster_environment(),
     );
-    assert_eq!(
-        names(&excluded),
-        ["ssh", "preset.cluster-dns-0", "preset.cluster-dns-1"]
-    );
+    assert_eq!(names(&excluded), ["ssh", "preset.cluster-dns-0", "preset.cluster-dns-1"]);
 }
 
 #[test]
@@ -146,10 +118,7 @@ fn preset_order_does_not_matter() {
             &cluster_environment(),
         )
     };
-    assert_eq!(
-        in_order("KubernetesAPI, ClusterDNS"),
-        in_order("ClusterDNS, KubernetesAPI")
-    );
+    assert_eq!(in_order("KubernetesAPI, ClusterDNS"), in_order("ClusterDNS, KubernetesAPI"));
 }
 
 #[test]
@@ -165,9 +134,7 @@ fn fail_open_has_no_exemptions() {
 fn unmatched_selector_message_suggests_existing_labels() {
     let pod = |labels: &[(&str, &str)]| {
         Labels::from_iter(
-            labels
-                .iter()
-                .map(|(label, value)| ((*label).to_owned(), (*value).to_owned())),
+            labels.iter().map(|(label, value)| ((*label).to_owned(), (*value).to_owned())),
         )
     };
     let server = pod(&[("app", "key-server"), ("getvpn.dev/role", "key-server")]);
@@ -189,10 +156,7 @@ fn unmatched_selector_message_suggests_existing_labels() {
     );
     let other = "  podSelector: { matchLabels: { tier: edge } }\n";
     let message = message_for(other, &[server.clone(), web.clone()]).expect("found");
-    assert!(
-        message.contains("pods in this namespace have `app=web`; "),
-        "{message}"
-    );
+    assert!(message.contains("pods in this namespace have `app=web`; "), "{message}");
     let message = message_for(misspelt, &[server]).expect("found");
     assert!(message.contains("no other pod"), "{message}");
     for valid in [
@@ -201,10 +165,6 @@ fn unmatched_selector_message_suggests_existing_labels() {
         // The GroupMember of a gateway or VM has no selector.
         "",
     ] {
-        assert_eq!(
-            message_for(valid, std::slice::from_ref(&web)),
-            None,
-            "{valid}"
-        );
+        assert_eq!(message_for(valid, std::slice::from_ref(&web)), None, "{valid}");
     }
 }

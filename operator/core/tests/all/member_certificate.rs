@@ -24,10 +24,7 @@ fn denial_reason(
     member_spec: &str,
     change: impl Fn(&mut CsrAuthorizationInputs<'_>),
 ) -> Option<String> {
-    let text = [
-        group("voice", 7, group_spec),
-        member("edge", "voice", member_spec),
-    ];
+    let text = [group("voice", 7, group_spec), member("edge", "voice", member_spec)];
     let objects = load(&text.concat());
     let usages = ["digital signature".to_owned(), "client auth".to_owned()];
     let mut inputs = CsrAuthorizationInputs {
@@ -51,10 +48,7 @@ fn denial_reason(
 #[test]
 fn parses_only_group_member_identities() {
     let subject = edge_subject();
-    assert_eq!(
-        (subject.member.as_str(), subject.namespace.as_str()),
-        ("edge", "wan")
-    );
+    assert_eq!((subject.member.as_str(), subject.namespace.as_str()), ("edge", "wan"));
     assert_eq!(subject.identity(), "edge.wan.member.getvpn");
     for other in [
         "",
@@ -78,19 +72,10 @@ fn approves_authorized_request_and_reports_each_denial_reason() {
     let denied = |group_spec, member_spec, change: fn(&mut CsrAuthorizationInputs<'_>)| {
         denial_reason(group_spec, member_spec, change).expect("the request is denied")
     };
-    assert_eq!(
-        denied("", "", |inputs| inputs.allowed = false),
-        "NotAllowed"
-    );
-    assert_eq!(
-        denied("", "", |inputs| inputs.member = None),
-        "NoGroupMember"
-    );
+    assert_eq!(denied("", "", |inputs| inputs.allowed = false), "NotAllowed");
+    assert_eq!(denied("", "", |inputs| inputs.member = None), "NoGroupMember");
     assert_eq!(denied("", "", |inputs| inputs.group = None), "NoGroup");
-    assert_eq!(
-        denied("", "", |inputs| inputs.name_used_by_pod = true),
-        "NameInUse"
-    );
+    assert_eq!(denied("", "", |inputs| inputs.name_used_by_pod = true), "NameInUse");
     assert_eq!(denied("", "  podSelector: {}\n", |_| {}), "SelectsPods");
     assert_eq!(denied(EXTERNAL_CA_SPEC, "", |_| {}), "OtherAuthority");
     assert_eq!(denied(PRE_SHARED_KEY_SPEC, "", |_| {}), "NoCertificates");
@@ -129,29 +114,19 @@ fn denial_does_not_reveal_objects_to_unauthorized_user() {
 #[test]
 fn becomes_gateway_when_certified_without_pods() {
     let with_status = |member: &GroupMember, certified, has_pods| {
-        let found: Vec<_> = build_gateway_condition(member, certified, has_pods)
-            .into_iter()
-            .collect();
+        let found: Vec<_> =
+            build_gateway_condition(member, certified, has_pods).into_iter().collect();
         let now = time_from_millis(0).expect("a time");
         let status = GroupMemberStatus {
             conditions: build_conditions(&found, &[], 1, &now),
             ..GroupMemberStatus::default()
         };
-        GroupMember {
-            status: Some(status),
-            ..member.clone()
-        }
+        GroupMember { status: Some(status), ..member.clone() }
     };
     let objects = load(
-        &[
-            member("edge", "voice", ""),
-            member("web", "voice", "  podSelector: {}\n"),
-        ]
-        .concat(),
+        &[member("edge", "voice", ""), member("web", "voice", "  podSelector: {}\n")].concat(),
     );
-    let [edge, web] = objects.members.as_slice() else {
-        panic!("two members")
-    };
+    let [edge, web] = objects.members.as_slice() else { panic!("two members") };
     assert!(!is_gateway(edge));
     assert!(!is_gateway(&with_status(edge, false, false)));
     assert!(
@@ -161,10 +136,7 @@ fn becomes_gateway_when_certified_without_pods() {
     assert!(!is_gateway(&with_status(web, true, false)));
     let gateway = with_status(edge, true, false);
     assert!(is_gateway(&gateway));
-    assert!(
-        is_gateway(&with_status(&gateway, false, false)),
-        "the gateway condition is permanent"
-    );
+    assert!(is_gateway(&with_status(&gateway, false, false)), "the gateway condition is permanent");
 }
 
 #[test]

@@ -95,10 +95,7 @@ fn pods_that_missed_a_rekey_are_listed_and_block_readiness() {
         (condition.status.clone(), condition.reason.clone())
     };
     assert_eq!(status_and_reason(&in_sync, CONDITION_READY).0, "True");
-    assert_eq!(
-        status_and_reason(&in_sync, CONDITION_POLICY_IN_SYNC).0,
-        "True"
-    );
+    assert_eq!(status_and_reason(&in_sync, CONDITION_POLICY_IN_SYNC).0, "True");
     let partial = evaluate(&[2, 4]);
     assert_eq!(
         status_and_reason(&partial, CONDITION_POLICY_IN_SYNC),
@@ -113,15 +110,9 @@ fn pods_that_missed_a_rekey_are_listed_and_block_readiness() {
         .expect("the condition exists")
         .message;
     assert!(message.contains("2 pods did not acknowledge"), "{message}");
-    let unhealthy: Vec<_> = partial
-        .unhealthy
-        .iter()
-        .map(|pod| (pod.pod_name.as_str(), pod.reason.as_str()))
-        .collect();
-    assert_eq!(
-        unhealthy,
-        [("web-2", "StalePolicy"), ("web-4", "StalePolicy")]
-    );
+    let unhealthy: Vec<_> =
+        partial.unhealthy.iter().map(|pod| (pod.pod_name.as_str(), pod.reason.as_str())).collect();
+    assert_eq!(unhealthy, [("web-2", "StalePolicy"), ("web-4", "StalePolicy")]);
 }
 
 /// Members report to different operator replicas, so this replica's report may predate the
@@ -164,13 +155,7 @@ fn stale_report_does_not_override_key_servers_and_probe() {
         let mut counts = MemberCounts::default();
         for pod in pods {
             let report = reports.get(&pod.uid).cloned();
-            counts.add_pod(
-                pod,
-                pod.is_registered(Some(true)),
-                report,
-                "sidecar:1",
-                &now,
-            );
+            counts.add_pod(pod, pod.is_registered(Some(true)), report, "sidecar:1", &now);
         }
         counts.fail_closed_active
     };
@@ -291,10 +276,8 @@ fn distinguishes_exposed_pod_from_fail_closed_pod() {
 
 #[test]
 fn finds_uninjected_pods_unless_terminating_or_opted_out() {
-    let objects = load(&group_with_member(
-        "phones",
-        "  podSelector: { matchLabels: { app: phone } }\n",
-    ));
+    let objects =
+        load(&group_with_member("phones", "  podSelector: { matchLabels: { app: phone } }\n"));
     let members = SelectorIndex::new(&objects.members);
     let pod = |name: &str, labels: Value| -> Pod {
         let annotations = (name == "member").then(|| json!({ "getvpn.dev/node-member": "{}" }));
@@ -307,14 +290,8 @@ fn finds_uninjected_pods_unless_terminating_or_opted_out() {
         pod("member", json!({ "app": "phone" })),
         pod("old-1", json!({ "app": "phone", "getvpn.dev/inject": "" })),
         pod("other", json!({ "app": "fax" })),
-        pod(
-            "old-2",
-            json!({ "app": "phone", "getvpn.dev/role": "member" }),
-        ),
-        pod(
-            "meant",
-            json!({ "app": "phone", "getvpn.dev/inject": "disabled" }),
-        ),
+        pod("old-2", json!({ "app": "phone", "getvpn.dev/role": "member" })),
+        pod("meant", json!({ "app": "phone", "getvpn.dev/inject": "disabled" })),
         terminating,
     ];
     let member_pods: Vec<_> = pods
@@ -322,16 +299,8 @@ fn finds_uninjected_pods_unless_terminating_or_opted_out() {
         .filter(|pod| belongs_to_group_member(pod, "phones", &members))
         .filter_map(|pod| pod.metadata.name.as_deref())
         .collect();
-    assert_eq!(
-        member_pods,
-        ["member"],
-        "a pod injected for another GroupMember is adopted"
-    );
-    let found = uninjected_pod_names(
-        pods[1..].iter().map(|pod| &pod.metadata),
-        "phones",
-        &members,
-    );
+    assert_eq!(member_pods, ["member"], "a pod injected for another GroupMember is adopted");
+    let found = uninjected_pod_names(pods[1..].iter().map(|pod| &pod.metadata), "phones", &members);
     assert_eq!(found, ["old-1", "old-2"]);
 }
 
@@ -353,20 +322,14 @@ fn a_member_whose_pods_have_no_sidecar_is_not_ready() {
             sidecar_image: "sidecar:1",
             injection: injection_allowed(),
         });
-        let condition = |kind| {
-            find_condition(&status.conditions, kind)
-                .expect("the condition exists")
-                .clone()
-        };
+        let condition =
+            |kind| find_condition(&status.conditions, kind).expect("the condition exists").clone();
         let (ready, registered) = (condition(CONDITION_READY), condition(CONDITION_REGISTERED));
         assert_eq!(ready.status, registered.status);
         (registered.status, registered.reason, registered.message)
     };
     let (condition_status, reason, message) = evaluate(&[], &["old-1", "old-2"]);
-    assert_eq!(
-        (condition_status.as_str(), reason.as_str()),
-        ("False", "NoSidecar")
-    );
+    assert_eq!((condition_status.as_str(), reason.as_str()), ("False", "NoSidecar"));
     let expected = "2 pods have no member and send unencrypted: `old-1`, `old-2`; restart them";
     assert!(message.starts_with(expected), "{message}");
     // The message still includes the problems of the pods that have a sidecar.
@@ -577,10 +540,7 @@ fn reports_pod_selector_and_addresses() {
     let mut recreated = pod(1);
     recreated.address = Some([10, 1, 7, 9].into());
     assert_eq!(pods(labels, &[recreated]).1, ["10.1.7.9"]);
-    assert_eq!(
-        pods("  podSelector: {}\n", &[]),
-        (Some(String::new()), vec![])
-    );
+    assert_eq!(pods("  podSelector: {}\n", &[]), (Some(String::new()), vec![]));
     assert_eq!(pods("", &[pod(1)]), (None, vec!["10.1.1.1".to_owned()]));
     let many: Vec<MemberPod> = (0..100).map(pod).collect();
     assert_eq!(pods(labels, &many).1.len(), 64);
@@ -620,10 +580,7 @@ fn lists_pods_without_multicast_when_rekeys_use_it() {
     };
     let multicast = "transport: Multicast, multicast: { address: 239.192.0.1 }";
     let message = message_for(multicast, "", &["eth0"]).expect("a condition");
-    assert!(
-        message.contains("`eth0` does not support in `web-2` on node `node-0`"),
-        "{message}"
-    );
+    assert!(message.contains("`eth0` does not support in `web-2` on node `node-0`"), "{message}");
     assert!(!message.contains("web-1"), "{message}");
     assert_eq!(message_for(multicast, "", &[]), None);
     assert_eq!(message_for("transport: Unicast", "", &["eth0"]), None);
@@ -649,10 +606,7 @@ fn uncovered_pods_block_readiness_and_are_listed_with_remedy() {
         let extra_condition = build_unencrypted_traffic_condition(
             &policy,
             &objects.members[0],
-            &[PodAddresses {
-                pod: "web-1".to_owned(),
-                addresses: pod_ip_addresses(&running),
-            }],
+            &[PodAddresses { pod: "web-1".to_owned(), addresses: pod_ip_addresses(&running) }],
         );
         let inputs = MemberStatusInputs {
             member: &objects.members[0],
@@ -670,10 +624,7 @@ fn uncovered_pods_block_readiness_and_are_listed_with_remedy() {
     };
     let conditions = evaluate("192.168.0.0/16");
     let ready = find_condition(&conditions, CONDITION_READY).expect("the condition exists");
-    assert_eq!(
-        (ready.status.as_str(), ready.reason.as_str()),
-        ("False", "NoPermitRule")
-    );
+    assert_eq!((ready.status.as_str(), ready.reason.as_str()), ("False", "NoPermitRule"));
     for part in [
         "`web-1` (10.1.1.1, fd00::1)",
         "`spec.rules` of SecurityAssociation `lan`",
@@ -740,19 +691,10 @@ fn starting_pods_get_grace_period_and_finishing_pods_are_ignored() {
     // A Deployment's first pods must register before the condition is true. Only later pods get the
     // grace period.
     let deployment = [pod(1), new_pod(2, false)];
-    assert_eq!(
-        evaluate(&deployment, 101),
-        expected("False", "SomeUnregistered")
-    );
-    assert_eq!(
-        evaluate(&deployment[..1], 101),
-        expected("True", "AllRegistered")
-    );
+    assert_eq!(evaluate(&deployment, 101), expected("False", "SomeUnregistered"));
+    assert_eq!(evaluate(&deployment[..1], 101), expected("True", "AllRegistered"));
     assert_eq!(evaluate(&deployment, 110), expected("True", "PodsStarting"));
-    assert_eq!(
-        evaluate(&deployment, 161),
-        expected("False", "SomeUnregistered")
-    );
+    assert_eq!(evaluate(&deployment, 161), expected("False", "SomeUnregistered"));
 
     let exited_pod = |policy: &str| -> Pod {
         let terminated = json!({ "name": "work", "state": { "terminated": { "exitCode": 0 } },
@@ -765,10 +707,7 @@ fn starting_pods_get_grace_period_and_finishing_pods_are_ignored() {
         .expect("a pod")
     };
     assert_eq!(MemberPod::new(&exited_pod("Never")), None);
-    assert!(
-        MemberPod::new(&exited_pod("Always")).is_some(),
-        "the container will be restarted"
-    );
+    assert!(MemberPod::new(&exited_pod("Always")).is_some(), "the container will be restarted");
 }
 
 #[test]
@@ -776,21 +715,15 @@ fn only_adopted_pods_are_exposed_by_a_volatile_cni_directory() {
     use crds::enrolment::NodeLimitation::{NoEgressHook, VolatileCniDirectory};
 
     let objects = load(&group_with_member("phones", ""));
-    let limitations = [
-        vec![VolatileCniDirectory],
-        vec![VolatileCniDirectory, NoEgressHook],
-        vec![],
-    ];
+    let limitations =
+        [vec![VolatileCniDirectory], vec![VolatileCniDirectory, NoEgressHook], vec![]];
     let pods = [(1, true), (2, false), (3, true)].map(|(number, is_adopted)| MemberPod {
         on_node: true,
         is_adopted,
         ..pod(number)
     });
     let reports = pods.iter().zip(limitations).map(|(pod, node_limitations)| {
-        let report = crds::enrolment::MemberReport {
-            node_limitations,
-            ..Default::default()
-        };
+        let report = crds::enrolment::MemberReport { node_limitations, ..Default::default() };
         (pod.uid.clone(), report)
     });
     let status = compute_status(&MemberStatusInputs {
@@ -805,16 +738,9 @@ fn only_adopted_pods_are_exposed_by_a_volatile_cni_directory() {
         sidecar_image: "sidecar:1",
         injection: injection_allowed(),
     });
-    for (kind, named) in [
-        ("PlaintextAfterReboot", "`web-1`"),
-        ("KernelFeatureMissing", "`web-2`"),
-    ] {
-        let message = &find_condition(&status.conditions, kind)
-            .expect(kind)
-            .message;
-        assert!(
-            message.contains(named) && message.matches("`web-").count() == 1,
-            "{message}"
-        );
+    for (kind, named) in [("PlaintextAfterReboot", "`web-1`"), ("KernelFeatureMissing", "`web-2`")]
+    {
+        let message = &find_condition(&status.conditions, kind).expect(kind).message;
+        assert!(message.contains(named) && message.matches("`web-").count() == 1, "{message}");
     }
 }

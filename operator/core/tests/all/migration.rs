@@ -62,11 +62,8 @@ struct Simulation {
 
 impl Simulation {
     fn new(migration: &str) -> Self {
-        let text = group(
-            "all",
-            1,
-            &format!("  migration: {{ holdSeconds: 10, {migration} }}\n"),
-        ) + &member("pods", "all", "");
+        let text = group("all", 1, &format!("  migration: {{ holdSeconds: 10, {migration} }}\n"))
+            + &member("pods", "all", "");
         let mut manifests = load(&text);
         let members = NAMES.map(|name| {
             let mut member = manifests.members[0].clone();
@@ -113,9 +110,7 @@ impl Simulation {
     }
 
     fn message(&self, index: usize) -> String {
-        build_migration_conditions(self.status(index))
-            .remove(0)
-            .message
+        build_migration_conditions(self.status(index)).remove(0).message
     }
 
     fn report(&mut self, index: usize) -> &mut TrafficReport {
@@ -158,11 +153,7 @@ impl Simulation {
             terminating: &self.terminating,
             is_recorded: self.is_recorded,
             stale_endpoints: &self.stale_endpoints,
-            roster: &self
-                .topic
-                .as_ref()
-                .map(|it| it.pod_states(now))
-                .unwrap_or_default(),
+            roster: &self.topic.as_ref().map(|it| it.pod_states(now)).unwrap_or_default(),
             unready_nodes: &self.unready_nodes,
             network_policies: &Vec::from_iter(&self.network_policies),
             plugin_policies: self.plugin_policies,
@@ -209,18 +200,10 @@ impl Simulation {
         let topic = self.topic.get_or_insert_with(|| {
             let mut topic = MembershipTopic::new("all".to_owned(), now, now);
             for (id, name) in (0..).zip(NAMES) {
-                topic.subscribe(
-                    id,
-                    Subscriber::Agent {
-                        node: name.to_owned(),
-                    },
-                );
+                topic.subscribe(id, Subscriber::Agent { node: name.to_owned() });
                 topic.handle_request(
                     id,
-                    Request::Join(JoinRequest {
-                        pod: name.to_owned(),
-                        ..JoinRequest::default()
-                    }),
+                    Request::Join(JoinRequest { pod: name.to_owned(), ..JoinRequest::default() }),
                     now,
                 );
             }
@@ -228,10 +211,7 @@ impl Simulation {
         });
         topic.set_locked_namespaces(locked_namespaces(&self.group));
         topic.publish(
-            &ClusterState {
-                namespaces: namespaces.into(),
-                ..ClusterState::default()
-            },
+            &ClusterState { namespaces: namespaces.into(), ..ClusterState::default() },
             &[].into(),
             now,
         );
@@ -243,9 +223,7 @@ impl Simulation {
             }
         }
         for (id, report) in (0..).zip(&self.reports) {
-            for request in report
-                .iter()
-                .flat_map(|it| [Request::Report(it.clone()), Request::Ack])
+            for request in report.iter().flat_map(|it| [Request::Report(it.clone()), Request::Ack])
             {
                 topic.handle_request(id, request, now);
             }
@@ -275,16 +253,12 @@ fn blocked_pair_stalls_or_rolls_back_only_unfinished_migration() {
     sim.set_blocked(true);
     assert_eq!(sim.run(30), [InboundOnly, Bidirectional]);
     assert!(
-        sim.message(WEB)
-            .ends_with("do not pass: `web` with `10.1.0.1`"),
+        sim.message(WEB).ends_with("do not pass: `web` with `10.1.0.1`"),
         "{}",
         sim.message(WEB)
     );
-    for (is_blocked, step) in [
-        (false, InboundOptional),
-        (true, InboundOnly),
-        (false, InboundOnly),
-    ] {
+    for (is_blocked, step) in [(false, InboundOptional), (true, InboundOnly), (false, InboundOnly)]
+    {
         sim.set_blocked(is_blocked);
         assert_eq!(sim.run(8), [step, Bidirectional]);
     }
@@ -309,10 +283,7 @@ fn on_failure_hold_pauses_migration_while_pod_is_unready() {
         .expect("a status");
     let healthy = sim.pods[WEB].status.replace(status);
     assert_eq!(sim.run(30), [InboundOptional, Bidirectional]);
-    assert_eq!(
-        sim.message(WEB),
-        "holding at InboundOptional: pods are no longer ready: `web`"
-    );
+    assert_eq!(sim.message(WEB), "holding at InboundOptional: pods are no longer ready: `web`");
     sim.pods[WEB].status = healthy;
     assert_eq!(sim.run(9)[WEB], InboundOptional);
     assert_eq!(sim.run(9)[WEB], Bidirectional);
@@ -330,31 +301,19 @@ fn a_flow_that_a_member_keeps_dropping_holds_the_migration_and_is_named() {
         (flow.peer, flow.protocol, flow.port) = (Some([10, 96, 0, 7].into()), 6, 80);
         sim.report(WEB).drops.push(flow);
         assert_eq!(sim.run(60)[WEB] == InboundOnly, is_held, "{reason}");
-        assert_eq!(
-            sim.message(WEB).contains("`web` to 10.96.0.7 TCP 80"),
-            is_held
-        );
+        assert_eq!(sim.message(WEB).contains("`web` to 10.96.0.7 TCP 80"), is_held);
     }
 }
 
 #[test]
 fn unadopted_connection_blocks_both_peers_unless_reset_is_allowed() {
     let mut sim = Simulation::new("");
-    let problem = MigrationProblem::NotAdopted {
-        port: 40_000,
-        service: ([10, 96, 0, 7], 5432).into(),
-    };
+    let problem =
+        MigrationProblem::NotAdopted { port: 40_000, service: ([10, 96, 0, 7], 5432).into() };
     sim.report(WEB).problems.push((address(DB), problem));
     assert_eq!(sim.run(30), [InboundOnly; 2]);
-    assert!(
-        sim.message(DB)
-            .ends_with("`10.1.0.0` port 40000 to 10.96.0.7:5432")
-    );
-    sim.group
-        .spec
-        .migration
-        .get_or_insert_default()
-        .open_connections = OpenConnections::Reset;
+    assert!(sim.message(DB).ends_with("`10.1.0.0` port 40000 to 10.96.0.7:5432"));
+    sim.group.spec.migration.get_or_insert_default().open_connections = OpenConnections::Reset;
     assert_eq!(sim.run(30), [Bidirectional; 2]);
 }
 
@@ -384,11 +343,9 @@ fn denies_outsiders_only_after_quiet_period_without_overflow() {
         protocol: 6,
         port: 5432,
     };
-    for (idle, overflow, step) in [
-        (9, None, Bidirectional),
-        (10, Some(9), Bidirectional),
-        (10, Some(10), Strict),
-    ] {
+    for (idle, overflow, step) in
+        [(9, None, Bidirectional), (10, Some(9), Bidirectional), (10, Some(10), Strict)]
+    {
         (sim.report(DB).flows, sim.report(DB).seconds_since_overflow) =
             (vec![(flow, idle)], overflow);
         assert_eq!(sim.run(30)[DB], step);
@@ -400,13 +357,7 @@ fn denies_outsiders_only_after_quiet_period_without_overflow() {
 fn an_outsider_that_keeps_connecting_delays_deny_only_until_the_user_says_cut() {
     let mut sim = Simulation::new("");
     sim.members[DB].spec.outsiders = Outsiders::Deny;
-    let flow = Flow::new(
-        ExposureReason::Outsider,
-        FlowDirection::Inbound,
-        address(9),
-        6,
-        5432,
-    );
+    let flow = Flow::new(ExposureReason::Outsider, FlowDirection::Inbound, address(9), 6, 5432);
     sim.report(DB).flows = vec![(flow, 0)];
     assert_eq!(sim.run(60)[DB], Bidirectional);
     assert!(sim.message(DB).contains("`activeOutsiders: Cut`"));

@@ -51,10 +51,7 @@ fn members_and_hosts_are_found_by_name() {
     );
     assert_eq!(rejection_messages(&report), Vec::<String>::new());
     let data = &report.groups[1];
-    assert_eq!(
-        data.host.and_then(|host| host.metadata.name.as_deref()),
-        Some("voice")
-    );
+    assert_eq!(data.host.and_then(|host| host.metadata.name.as_deref()), Some("voice"));
     assert_eq!(data.members[0].metadata.name.as_deref(), Some("desks"));
     assert!(report.group("data").is_some() && report.group("video").is_none());
 }
@@ -80,11 +77,7 @@ fn rejects_references_to_missing_groups() {
 
 #[test]
 fn references_do_not_cross_namespaces() {
-    let text = [
-        group("voice", 1, ""),
-        permit_all("voice"),
-        member("phones", "voice", ""),
-    ];
+    let text = [group("voice", 1, ""), permit_all("voice"), member("phones", "voice", "")];
     let mut manifests = load(&text.concat());
     manifests.members[0].metadata.namespace = Some("elsewhere".to_owned());
     let report = namespace::validate_resources(
@@ -183,11 +176,7 @@ fn rejects_selector_that_matches_key_servers() {
         rejected(&[
             group("voice", 1, ""),
             permit_all("voice"),
-            member(
-                "all",
-                "voice",
-                &format!("  podSelector: {{ matchLabels: {{ {labels} }} }}\n"),
-            ),
+            member("all", "voice", &format!("  podSelector: {{ matchLabels: {{ {labels} }} }}\n")),
         ])
     };
     assert_eq!(selecting("app: web"), Vec::<String>::new());
@@ -211,20 +200,13 @@ fn rejects_key_server_metadata_that_implies_membership() {
                 &format!("keyServers: {{ podMetadata: {{ {metadata} }} }}"),
             ),
             permit_all("voice"),
-            member(
-                "phones",
-                "voice",
-                "  podSelector: { matchLabels: { app: phone } }\n",
-            ),
+            member("phones", "voice", "  podSelector: { matchLabels: { app: phone } }\n"),
         ])
     };
     assert_eq!(key_servers("labels: { app: keys }"), Vec::<String>::new());
     let by_label = key_servers("labels: { app: phone }");
     assert_eq!(by_label.len(), 1);
-    assert!(
-        by_label[0].contains("a key server cannot be a member"),
-        "{by_label:?}"
-    );
+    assert!(by_label[0].contains("a key server cannot be a member"), "{by_label:?}");
     assert_eq!(
         key_servers("annotations: { getvpn.dev/group-members: phones }")[0],
         "InvalidValue GetVpnGroup `voice`: spec.keyServers.podMetadata.annotations: `getvpn.dev/group-members: phones` would make the key servers members; a key server cannot be a member"
@@ -242,10 +224,6 @@ fn external_key_servers_reject_associations_and_unsupported_member_settings() {
         member("translated", "wan", "  natTraversal: Required\n"),
     ]);
     let named = rejections.iter().filter_map(|it| it.split('`').nth(1));
-    assert_eq!(
-        Vec::from_iter(named),
-        ["wan", "third", "translated"],
-        "{rejections:?}"
-    );
+    assert_eq!(Vec::from_iter(named), ["wan", "third", "translated"], "{rejections:?}");
     assert!(rejections[0].starts_with("InvalidReference SecurityAssociation"));
 }

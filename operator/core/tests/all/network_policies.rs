@@ -40,9 +40,8 @@ struct Case {
 
 fn pod(name: &str, test_pod: &TestPod) -> Pod {
     let ports = test_pod.ports.iter();
-    let ports: Vec<Value> = ports
-        .map(|(name, port)| json!({ "name": name, "containerPort": port }))
-        .collect();
+    let ports: Vec<Value> =
+        ports.map(|(name, port)| json!({ "name": name, "containerPort": port })).collect();
     let pod = json!({
         "metadata": { "name": name, "namespace": "shop", "labels": test_pod.labels },
         "spec": { "containers": [{ "name": "main", "ports": ports }] },
@@ -54,10 +53,7 @@ fn pod(name: &str, test_pod: &TestPod) -> Pod {
 fn identity(mut pod: Pod, host: u8) -> Identity {
     (pod.metadata.annotations.get_or_insert_default())
         .insert(crds::node_member::ANNOTATION.to_owned(), String::new());
-    Identity {
-        addresses: vec![IpAddr::from([10, 0, 0, host])],
-        ..Workload::from_pod(pod).identity
-    }
+    Identity { addresses: vec![IpAddr::from([10, 0, 0, host])], ..Workload::from_pod(pod).identity }
 }
 
 fn policy(name: &str, spec: &Value) -> NetworkPolicy {
@@ -92,20 +88,15 @@ fn resolved_policies_match_expected_connectivity() {
         })
         .collect();
     let namespace = &Labels::from([("team".to_owned(), "a".to_owned())]);
-    let members: Vec<NetworkPolicyPodInfo<'_>> = pods
-        .iter()
-        .map(|(_, pod, _)| NetworkPolicyPodInfo { pod, namespace })
-        .collect();
+    let members: Vec<NetworkPolicyPodInfo<'_>> =
+        pods.iter().map(|(_, pod, _)| NetworkPolicyPodInfo { pod, namespace }).collect();
     for case in &matrix.cases {
         let policies: Vec<NetworkPolicy> =
             case.specs.iter().map(|spec| policy("p", spec)).collect();
         for member in &members {
             // The operator omits the member pods of namespaces that no policy depends on, so
             // omitting them must not change the result.
-            if !policies
-                .iter()
-                .any(|it| depends_on_namespace(member.pod, it, "shop", namespace))
-            {
+            if !policies.iter().any(|it| depends_on_namespace(member.pod, it, "shop", namespace)) {
                 assert_eq!(
                     resolve(*member, &policies, &[]),
                     resolve(*member, &policies, &members),
@@ -118,18 +109,12 @@ fn resolved_policies_match_expected_connectivity() {
             .iter()
             .zip(&members)
             .map(|((name, _, [address]), member)| {
-                (
-                    name.as_str(),
-                    (*address, resolve(*member, &policies, &members)),
-                )
+                (name.as_str(), (*address, resolve(*member, &policies, &members)))
             })
             .collect();
         let endpoint = |name: &str| match by_pod.get(name) {
             Some((address, policies)) => (*address, policies.clone()),
-            None => (
-                name.parse().expect("an address"),
-                NetworkPolicies::default(),
-            ),
+            None => (name.parse().expect("an address"), NetworkPolicies::default()),
         };
         let passing = matrix.connections.iter().filter(|(_, connection)| {
             let words: Vec<&str> = connection.split(' ').collect();
@@ -154,10 +139,7 @@ fn resolved_policies_match_expected_connectivity() {
 fn options(manifests: &str) -> VpnTrafficPolicyOptions {
     let objects = load(manifests);
     VpnTrafficPolicyOptions::new(
-        OperatorPods {
-            namespace: "system",
-            port: 10251,
-        },
+        OperatorPods { namespace: "system", port: 10251 },
         &Vec::from_iter(&objects.members),
         &Vec::from_iter(&objects.groups),
         &Vec::from_iter(&objects.security_associations),
@@ -186,19 +168,9 @@ fn companion_policy_opens_only_getvpns_ports_in_known_namespaces() {
     let items = |list: &serde_json::Value| list.as_array().expect("a list").clone();
     for (side, peers) in [("ingress", "from"), ("egress", "to")] {
         for rule in items(&spec[side]) {
-            assert!(
-                items(&rule["ports"])
-                    .iter()
-                    .all(|it| it["port"].is_number()),
-                "{rule}"
-            );
+            assert!(items(&rule["ports"]).iter().all(|it| it["port"].is_number()), "{rule}");
             for peer in items(&rule[peers]) {
-                assert!(
-                    peer["namespaceSelector"]
-                        .to_string()
-                        .contains("metadata.name"),
-                    "{rule}"
-                );
+                assert!(peer["namespaceSelector"].to_string().contains("metadata.name"), "{rule}");
             }
         }
     }
@@ -221,9 +193,7 @@ fn resolve_egress(policy: &NetworkPolicy, ip_blocks: IpBlocks<'_>) -> Option<Net
     let pod: Pod = serde_json::from_value(pod).expect("a pod");
     let namespace = &Labels::from([("kubernetes.io/metadata.name".to_owned(), "data".to_owned())]);
     let pods = [1, 2].map(|host| identity(pod.clone(), host));
-    let members = pods
-        .each_ref()
-        .map(|pod| NetworkPolicyPodInfo { pod, namespace });
+    let members = pods.each_ref().map(|pod| NetworkPolicyPodInfo { pod, namespace });
     compute_allowed_traffic(members[0], [policy], &members, ip_blocks).ok()
 }
 
@@ -258,10 +228,8 @@ fn policies_beyond_the_budget_are_refused() {
         let to = (0..size).map(|it| json!({ "ipBlock": { "cidr": format!("192.0.2.{it}/32") } }));
         let ports = (1..=size).map(|it| json!({ "port": it }));
         let rule = json!({ "to": Vec::from_iter(to), "ports": Vec::from_iter(ports) });
-        let allowed = resolve_egress(
-            &policy("p", &json!({ "egress": [rule] })),
-            IpBlocks::AllAddresses,
-        );
+        let allowed =
+            resolve_egress(&policy("p", &json!({ "egress": [rule] })), IpBlocks::AllAddresses);
         assert_eq!(allowed.is_some(), fits);
     }
 }
@@ -271,19 +239,11 @@ fn a_peer_without_a_namespace_selector_is_in_the_policys_namespace() {
     let pods = ["shop", "data"].map(|namespace| {
         let metadata = json!({ "namespace": namespace, "labels": { "app": "web" } });
         let pod: Pod = serde_json::from_value(json!({ "metadata": metadata })).expect("a pod");
-        (
-            pod,
-            Labels::from([("name".to_owned(), namespace.to_owned())]),
-        )
+        (pod, Labels::from([("name".to_owned(), namespace.to_owned())]))
     });
-    let identities = [
-        identity(pods[0].0.clone(), 1),
-        identity(pods[1].0.clone(), 2),
-    ];
-    let members = [0, 1].map(|index| NetworkPolicyPodInfo {
-        pod: &identities[index],
-        namespace: &pods[index].1,
-    });
+    let identities = [identity(pods[0].0.clone(), 1), identity(pods[1].0.clone(), 2)];
+    let members = [0, 1]
+        .map(|index| NetworkPolicyPodInfo { pod: &identities[index], namespace: &pods[index].1 });
     let admitted = |peer| {
         let spec = json!({ "podSelector": {}, "ingress": [{ "from": [peer] }] });
         let allowed = resolve(members[0], [&policy("p", &spec)], &members);
@@ -294,14 +254,8 @@ fn a_peer_without_a_namespace_selector_is_in_the_policys_namespace() {
     let web = json!({ "matchLabels": { "app": "web" } });
     assert_eq!(admitted(json!({ "podSelector": web })), [true, false]);
     let data = json!({ "matchLabels": { "name": "data" } });
-    assert_eq!(
-        admitted(json!({ "namespaceSelector": data })),
-        [false, true]
-    );
-    assert_eq!(
-        admitted(json!({ "namespaceSelector": {}, "podSelector": web })),
-        [true, true]
-    );
+    assert_eq!(admitted(json!({ "namespaceSelector": data })), [false, true]);
+    assert_eq!(admitted(json!({ "namespaceSelector": {}, "podSelector": web })), [true, true]);
 }
 
 #[test]
@@ -318,8 +272,5 @@ fn companion_policy_excludes_members_and_admits_external_key_servers() {
     let excluded = json!([{ "key": "member.getvpn.dev/db", "operator": "DoesNotExist" }]);
     assert_eq!(spec["podSelector"]["matchExpressions"], excluded);
     assert_eq!(spec["ingress"][0]["ports"][2]["port"], 848);
-    assert_eq!(
-        spec["egress"][1]["to"][0]["ipBlock"]["cidr"],
-        "192.0.2.1/32"
-    );
+    assert_eq!(spec["egress"][1]["to"][0]["ipBlock"]["cidr"], "192.0.2.1/32");
 }

@@ -28,14 +28,7 @@ fn address(host: u8) -> IpAddr {
 
 fn new_leader(now: Instant) -> MembershipTopic {
     let mut topic = MembershipTopic::new("shop/wan".to_owned(), now, now);
-    (0..2).for_each(|id| {
-        topic.subscribe(
-            id,
-            Subscriber::Agent {
-                node: id.to_string(),
-            },
-        )
-    });
+    (0..2).for_each(|id| topic.subscribe(id, Subscriber::Agent { node: id.to_string() }));
     topic.enable_pair_keys();
     topic
 }
@@ -53,12 +46,7 @@ impl Fixture {
     }
 
     fn pods(&mut self) -> &mut Vec<AdmittedWorkload> {
-        &mut self
-            .cluster
-            .namespaces
-            .entry("shop".to_owned())
-            .or_default()
-            .pods
+        &mut self.cluster.namespaces.entry("shop".to_owned()).or_default().pods
     }
 
     fn add(&mut self, pod: u8, node: u64, addresses: &[u8]) {
@@ -70,8 +58,7 @@ impl Fixture {
             addresses: addresses.iter().copied().map(address).collect(),
             ..Identity::default()
         };
-        self.pods()
-            .push(admitted(identity, "shop/wan", MigrationStep::Bidirectional));
+        self.pods().push(admitted(identity, "shop/wan", MigrationStep::Bidirectional));
     }
 
     fn join(&mut self, pod: u8, node: u64, host: u8, key: Option<u8>) {
@@ -81,14 +68,12 @@ impl Fixture {
             confirmed: false,
             public_key: key.map(|it| PublicKey([it; 33])),
         };
-        self.topic
-            .handle_request(node, Request::Join(join), self.now);
+        self.topic.handle_request(node, Request::Join(join), self.now);
         self.publish();
     }
 
     fn publish(&mut self) {
-        self.topic
-            .publish(&self.cluster, &["shop".to_owned()].into(), self.now);
+        self.topic.publish(&self.cluster, &["shop".to_owned()].into(), self.now);
         self.now += Duration::from_secs(4);
         for (id, line) in self.topic.poll(self.now) {
             let response: Response = serde_json::from_slice(&line).expect("a response");
@@ -161,10 +146,7 @@ fn a_key_goes_only_with_its_address_or_to_a_newer_pod_of_the_node() {
 
 #[test]
 fn a_network_has_one_key_and_no_pod_inside() {
-    let (mut it, network) = (
-        Fixture::new(),
-        IpNet::new(address(128), 25).expect("a prefix"),
-    );
+    let (mut it, network) = (Fixture::new(), IpNet::new(address(128), 25).expect("a prefix"));
     for (gateway, key) in [(1, 1), (2, 1), (3, 3)] {
         it.add(gateway, 0, &[gateway]);
         let host =
@@ -184,13 +166,9 @@ fn a_network_has_one_key_and_no_pod_inside() {
 fn a_second_key_of_a_pod_is_reported_once() {
     let mut fixture = Fixture::new();
     fixture.add(1, 0, &[1]);
-    for (key, is_reported) in [
-        (Some(1), false),
-        (Some(1), false),
-        (None, false),
-        (Some(2), true),
-        (Some(2), false),
-    ] {
+    for (key, is_reported) in
+        [(Some(1), false), (Some(1), false), (None, false), (Some(2), true), (Some(2), false)]
+    {
         fixture.join(1, 0, 1, key);
         let warnings = fixture.topic.take_key_warnings().into_iter();
         assert_eq!(
@@ -208,10 +186,7 @@ fn older_members_are_named() {
         it.add(pod, 0, &[pod]);
         it.join(pod, 0, pod, key);
     }
-    assert_eq!(
-        it.topic.members_without_pair_keys().as_deref(),
-        Some("`shop/2`")
-    );
+    assert_eq!(it.topic.members_without_pair_keys().as_deref(), Some("`shop/2`"));
     it.join(2, 0, 2, Some(2));
     assert_eq!(it.topic.members_without_pair_keys(), None);
 }

@@ -121,20 +121,14 @@ fn a_policy_is_found_if_it_may_select_a_pod() {
             json!({ "metadata": { "name": "selecting" }, "spec": selecting }),
         ];
         let found = scan(resource, Some(&objects));
-        assert_eq!(
-            describe(&found, true),
-            Some(format!("`{resource}/selecting`"))
-        );
+        assert_eq!(describe(&found, true), Some(format!("`{resource}/selecting`")));
     }
 }
 
 #[test]
 fn what_is_unknown_counts_as_selecting() {
     let resource = "networkpolicies.crd.projectcalico.org";
-    let found = scan(
-        resource,
-        Some(&[json!({ "spec": { "selector": "app == 'db'" } })]),
-    );
+    let found = scan(resource, Some(&[json!({ "spec": { "selector": "app == 'db'" } })]));
     assert!(describe(&found, true).is_none() && describe(&found, false).is_some());
     let forbidden = describe(&scan(resource, None), true);
     assert_eq!(forbidden, Some(format!("`{resource}` (cannot be listed)")));
@@ -147,10 +141,9 @@ fn a_resource_of_an_unknown_plugin_is_named() {
     assert_eq!(listed, Some(format!("`{resource}/rule`")));
     let (reason, message) = evaluate(&scan(resource, None), true, json!({}));
     assert!(reason == "UnknownResources" && message.contains(resource));
-    for harmless in [
-        "networkpolicies.networking.k8s.io",
-        "stagednetworkpolicies.crd.projectcalico.org",
-    ] {
+    for harmless in
+        ["networkpolicies.networking.k8s.io", "stagednetworkpolicies.crd.projectcalico.org"]
+    {
         assert_eq!(describe(&scan(harmless, Some(&objects)), true), None);
     }
 }
@@ -166,35 +159,12 @@ fn a_policy_counts_only_if_it_can_affect_traffic_between_members() {
     let cilium = |isolates: bool, rule: Value| json!({ "endpointSelector": {}, "enableDefaultDeny": { "egress": isolates }, "egressDeny": [rule] });
     let admin = |network: &str| json!({ "subject": { "namespaces": {} }, "egress": [{ "to": [{ "networks": [network] }] }] });
     for (resource, spec, counts) in [
-        (
-            CILIUM,
-            cilium(false, json!({ "toCIDR": ["192.0.2.1/32"] })),
-            false,
-        ),
-        (
-            CILIUM,
-            cilium(true, json!({ "toCIDR": ["192.0.2.1/32"] })),
-            true,
-        ),
-        (
-            CILIUM,
-            cilium(false, json!({ "toCIDR": ["10.0.0.0/8"] })),
-            true,
-        ),
-        (
-            CILIUM,
-            cilium(false, json!({ "toEntities": ["cluster"] })),
-            true,
-        ),
+        (CILIUM, cilium(false, json!({ "toCIDR": ["192.0.2.1/32"] })), false),
+        (CILIUM, cilium(true, json!({ "toCIDR": ["192.0.2.1/32"] })), true),
+        (CILIUM, cilium(false, json!({ "toCIDR": ["10.0.0.0/8"] })), true),
+        (CILIUM, cilium(false, json!({ "toEntities": ["cluster"] })), true),
         (CILIUM, cilium(false, json!({ "toPorts": [{}] })), true),
-        (
-            CILIUM,
-            cilium(
-                false,
-                json!({ "toCIDR": ["192.0.2.1/32"], "toServices": [{}] }),
-            ),
-            true,
-        ),
+        (CILIUM, cilium(false, json!({ "toCIDR": ["192.0.2.1/32"], "toServices": [{}] })), true),
         (ADMIN, admin("169.254.169.254/32"), false),
         (ADMIN, admin("192.0.2.0/24"), true),
     ] {
@@ -218,11 +188,7 @@ fn announcements_keep_all_but_layer_7_rules_and_a_policy_is_accepted_by_name() {
         let spec =
             json!({ "endpointSelector": {}, "ingress": [{ "toPorts": [{ "rules": rules }] }] });
         let found = scan(resource, Some(&[policy(spec)]));
-        assert_eq!(
-            evaluate(&found, true, group.clone()).0,
-            expected,
-            "{rules} {group}"
-        );
+        assert_eq!(evaluate(&found, true, group.clone()).0, expected, "{rules} {group}");
     }
 }
 
@@ -238,30 +204,15 @@ fn the_opening_is_of_the_plugins_own_kind_and_is_not_reported_itself() {
         "spec": { "groupRef": { "name": "wan" }, "host": spec },
         "status": { "host": { "addresses": ["10.7.0.5/32"] } },
     }));
-    let operator = OperatorPods {
-        namespace: "getvpn-system",
-        port: 10251,
-    };
+    let operator = OperatorPods { namespace: "getvpn-system", port: 10251 };
     let opening = Opening::new(&group, &group, &[host], &["shop".to_owned()], operator);
     let mut text = String::new();
     for (dialect, resource) in [
-        (
-            Dialect::Calico,
-            "globalnetworkpolicies.crd.projectcalico.org",
-        ),
-        (
-            Dialect::Cilium,
-            "ciliumclusterwidenetworkpolicies.cilium.io",
-        ),
+        (Dialect::Calico, "globalnetworkpolicies.crd.projectcalico.org"),
+        (Dialect::Cilium, "ciliumclusterwidenetworkpolicies.cilium.io"),
         (Dialect::Antrea, "clusternetworkpolicies.crd.antrea.io"),
-        (
-            Dialect::Admin,
-            "adminnetworkpolicies.policy.networking.k8s.io",
-        ),
-        (
-            Dialect::Admin,
-            "clusternetworkpolicies.policy.networking.k8s.io",
-        ),
+        (Dialect::Admin, "adminnetworkpolicies.policy.networking.k8s.io"),
+        (Dialect::Admin, "clusternetworkpolicies.policy.networking.k8s.io"),
         (Dialect::Eks, "clusternetworkpolicies.networking.k8s.aws"),
     ] {
         let mut manifests = scan(resource, Some(&[policy(json!({}))])).build_opening(&opening);

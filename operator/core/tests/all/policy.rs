@@ -61,37 +61,18 @@ fn asymmetric_rule_gets_mirror_rule() {
         ),
     ]);
     let expected = [
-        (
-            "web",
-            "Permit Some(6) 10.1.0.0/16 [] -> 10.2.0.0/16 [(443, 443)]",
-        ),
-        (
-            "web.mirror",
-            "Permit Some(6) 10.2.0.0/16 [(443, 443)] -> 10.1.0.0/16 []",
-        ),
+        ("web", "Permit Some(6) 10.1.0.0/16 [] -> 10.2.0.0/16 [(443, 443)]"),
+        ("web.mirror", "Permit Some(6) 10.2.0.0/16 [(443, 443)] -> 10.1.0.0/16 []"),
         ("one-way", "Permit None 10.3.0.0/16 [] -> 10.4.0.0/16 []"),
         ("same", "Permit None 10.5.0.0/16 [] -> 10.5.0.0/16 []"),
-        (
-            "rtp",
-            "Permit Some(17) 10.6.0.0/16 [] -> 10.6.0.0/16 [(5004, 5005)]",
-        ),
-        (
-            "rtp.mirror",
-            "Permit Some(17) 10.6.0.0/16 [(5004, 5005)] -> 10.6.0.0/16 []",
-        ),
+        ("rtp", "Permit Some(17) 10.6.0.0/16 [] -> 10.6.0.0/16 [(5004, 5005)]"),
+        ("rtp.mirror", "Permit Some(17) 10.6.0.0/16 [(5004, 5005)] -> 10.6.0.0/16 []"),
         ("stream", "Permit None 10.7.0.0/16 [] -> 239.1.0.0/16 []"),
     ];
-    assert_eq!(
-        rules(&built),
-        expected.map(|(name, text)| (name, text.to_owned()))
-    );
+    assert_eq!(rules(&built), expected.map(|(name, text)| (name, text.to_owned())));
     let counts = summarize(&built);
     assert_eq!(
-        (
-            counts.permit_rules,
-            counts.security_associations,
-            counts.implicit_rules
-        ),
+        (counts.permit_rules, counts.security_associations, counts.implicit_rules),
         (7, 14, 0)
     );
 }
@@ -111,20 +92,11 @@ fn converts_protocols_to_numbers() {
         let rule = format!(
             "name: a, action: Permit, source: 10.0.0.0/8, destination: 10.0.0.0/8, {protocol}"
         );
-        let built = policy(&[
-            group("voice", 1, ""),
-            association("a", "voice", 1, &[&rule], ""),
-        ]);
-        assert_eq!(
-            built.security_associations[0].rules[0].protocol, number,
-            "{protocol}"
-        );
+        let built = policy(&[group("voice", 1, ""), association("a", "voice", 1, &[&rule], "")]);
+        assert_eq!(built.security_associations[0].rules[0].protocol, number, "{protocol}");
     }
     let rule = "name: a, action: Permit, source: fd00::/8, destination: fd00::/8, protocol: ICMPv6";
-    let built = policy(&[
-        group("voice", 1, ""),
-        association("a", "voice", 1, &[rule], ""),
-    ]);
+    let built = policy(&[group("voice", 1, ""), association("a", "voice", 1, &[rule], "")]);
     assert_eq!(built.security_associations[0].rules[0].protocol, Some(58));
 }
 
@@ -149,10 +121,7 @@ fn first_rule_exempts_multicast_rekey_address() {
         );
         assert_eq!(first.rules[0].source.to_string(), source);
         assert_eq!(first.rules[0].destination.addr().to_string(), address);
-        assert_eq!(
-            first.rules.len() + built.security_associations[1].rules.len(),
-            3
-        );
+        assert_eq!(first.rules.len() + built.security_associations[1].rules.len(), 3);
         assert_eq!(summarize(&built).implicit_rules, 1);
         let address = address.parse().expect("an address");
         assert_eq!(
@@ -196,66 +165,33 @@ fn policy_includes_every_group_setting() {
         ("voice", 77, Direction::ReceiveOnly)
     );
     assert_eq!((built.sender_id_bits, built.prestaged_keys), (16, 2));
-    assert_eq!(
-        (built.activation_delay_ms, built.deactivation_delay_ms),
-        (3_000, 9_000)
-    );
+    assert_eq!((built.activation_delay_ms, built.deactivation_delay_ms), (3_000, 9_000));
     let authorization = &built.authorization;
     assert_eq!(
-        (
-            authorization.identities[0].kind,
-            authorization.identities[0].value.as_str()
-        ),
+        (authorization.identities[0].kind, authorization.identities[0].value.as_str()),
         (IdentityKind::FqdnByPreSharedKey, "*.example")
     );
     assert_eq!(authorization.addresses[0].to_string(), "10.1.0.0/16");
     let rekey = &built.rekey;
     assert_eq!(rekey.transport, RekeyTransport::Unicast);
+    assert_eq!((rekey.kek_lifetime_seconds, rekey.lead_time_seconds), (7_200, 60));
+    assert_eq!((rekey.retransmit_attempts, rekey.retransmit_period_ms), (4, 11_000));
     assert_eq!(
-        (rekey.kek_lifetime_seconds, rekey.lead_time_seconds),
-        (7_200, 60)
-    );
-    assert_eq!(
-        (rekey.retransmit_attempts, rekey.retransmit_period_ms),
-        (4, 11_000)
-    );
-    assert_eq!(
-        (
-            rekey.batch_size,
-            rekey.acknowledgement_timeout_ms,
-            rekey.eviction_threshold
-        ),
+        (rekey.batch_size, rekey.acknowledgement_timeout_ms, rekey.eviction_threshold),
         (12, 6_000, 2)
     );
     assert_eq!(rekey.signature, SignatureAlgorithm::Ed25519);
-    let [own, inherited, plain] = &built.security_associations[..] else {
-        panic!("three objects")
-    };
+    let [own, inherited, plain] = &built.security_associations[..] else { panic!("three objects") };
     assert_eq!(
-        (
-            own.name.as_str(),
-            own.order,
-            own.lifetime_ms,
-            own.lifetime_kilobytes
-        ),
+        (own.name.as_str(), own.order, own.lifetime_ms, own.lifetime_kilobytes),
         ("own", 7, 600_000, 2_560)
     );
     assert_eq!(
         (own.encryption, own.encapsulation, own.anti_replay),
-        (
-            EspEncryption::ChaCha20Poly1305,
-            Encapsulation::Raw,
-            AntiReplay::Counter
-        )
+        (EspEncryption::ChaCha20Poly1305, Encapsulation::Raw, AntiReplay::Counter)
     );
-    assert_eq!(
-        (inherited.lifetime_ms, inherited.lifetime_kilobytes),
-        (1_200_000, 5_000)
-    );
-    assert_eq!(
-        inherited.anti_replay,
-        AntiReplay::TimeBased { window_ms: 250 }
-    );
+    assert_eq!((inherited.lifetime_ms, inherited.lifetime_kilobytes), (1_200_000, 5_000));
+    assert_eq!(inherited.anti_replay, AntiReplay::TimeBased { window_ms: 250 });
     assert_eq!(
         (inherited.encryption, inherited.encapsulation),
         (EspEncryption::Aes256Gcm, Encapsulation::Udp)
@@ -310,10 +246,8 @@ fn shared_key_servers_reject_credentials_of_other_groups() {
         let found = admits(by_certificate, IdentityKind::DistinguishedName, &subject);
         assert_eq!(found, admitted, "{subject}");
     }
-    for (kind, admitted) in [
-        (IdentityKind::FqdnByPreSharedKey, true),
-        (IdentityKind::Fqdn, false),
-    ] {
+    for (kind, admitted) in [(IdentityKind::FqdnByPreSharedKey, true), (IdentityKind::Fqdn, false)]
+    {
         let found = admits(by_key, kind, "web-0.wan.member.getvpn");
         assert_eq!(found, admitted, "{kind}");
     }
@@ -323,26 +257,14 @@ fn shared_key_servers_reject_credentials_of_other_groups() {
 #[test]
 fn the_revision_changes_with_the_policy_and_with_nothing_else() {
     let object = |name, order| {
-        association(
-            name,
-            "voice",
-            order,
-            &[&permit("a", &format!("10.{order}.0.0/16"))],
-            "",
-        )
+        association(name, "voice", order, &[&permit("a", &format!("10.{order}.0.0/16"))], "")
     };
     let first = policy(&[group("voice", 1, ""), object("a", 1), object("b", 2)]);
-    let moved = policy(&[
-        object("b", 2),
-        group("voice", 1, "  description: the same\n"),
-        object("a", 1),
-    ]);
+    let moved =
+        policy(&[object("b", 2), group("voice", 1, "  description: the same\n"), object("a", 1)]);
     let changed = policy(&[group("voice", 1, ""), object("a", 1), object("b", 3)]);
     assert_eq!(compute_revision_hash(&first), compute_revision_hash(&moved));
-    assert_ne!(
-        compute_revision_hash(&first),
-        compute_revision_hash(&changed)
-    );
+    assert_ne!(compute_revision_hash(&first), compute_revision_hash(&changed));
     assert_eq!(compute_revision_hash(&first).len(), 16);
 }
 
@@ -390,10 +312,7 @@ fn a_group_that_allows_gdoi_admits_routers_by_their_addresses() {
 #[test]
 fn a_waiting_switch_to_pair_keys_changes_everything_but_the_keying() {
     let rule = permit("all", "10.0.0.0/8");
-    let mut active = policy(&[
-        group("wan", 1, ""),
-        association("pods", "wan", 1, &[&rule], ""),
-    ]);
+    let mut active = policy(&[group("wan", 1, ""), association("pods", "wan", 1, &[&rule], "")]);
     active.security_associations[0].encryption = EspEncryption::ChaCha20Poly1305;
     let mut expected = active.clone();
     expected.sender_id_bits = 16;

@@ -39,8 +39,7 @@ fn problems(
 ) -> String {
     let namespace =
         json!({ "name": name, "labels": { "pod-security.kubernetes.io/enforce": level } });
-    plan.check_prerequisites(&from_value(namespace).expect("metadata"), members)
-        .join("\n")
+    plan.check_prerequisites(&from_value(namespace).expect("metadata"), members).join("\n")
 }
 
 #[test]
@@ -48,10 +47,7 @@ fn each_missing_prerequisite_is_named() {
     let managed = plan(|_| ());
     let mut member: GroupMember =
         from_value(managed.build_group_member_manifest("data")).expect("a GroupMember");
-    assert_eq!(
-        problems(&managed, "data", "privileged", &[member.clone()]),
-        ""
-    );
+    assert_eq!(problems(&managed, "data", "privileged", &[member.clone()]), "");
     member.metadata.name = Some("web".to_owned());
     assert!(problems(&managed, "data", "privileged", &[member]).contains("GroupMember `web`"));
     assert!(problems(&managed, "data", "baseline", &[]).contains("Pod Security `baseline`"));
@@ -89,10 +85,7 @@ fn a_group_that_its_owner_manages_is_not_changed() {
     ] {
         assert!(problems(&plan, "data", "privileged", &[]).contains("does not allow"));
         assert_eq!(plan.build_allow_namespaces_patch(&names(&["data"])), None);
-        assert_eq!(
-            build_disallow_namespace_patch(&plan.existing.expect("a group"), "shop"),
-            None
-        );
+        assert_eq!(build_disallow_namespace_patch(&plan.existing.expect("a group"), "shop"), None);
     }
 }
 
@@ -111,10 +104,7 @@ fn a_patch_keeps_other_namespaces_and_applies_only_to_the_version_that_was_read(
     );
     let group = plan.existing.expect("a group");
     assert_eq!(build_disallow_namespace_patch(&group, "data"), None);
-    assert_eq!(
-        build_disallow_namespace_patch(&group, "shop"),
-        patch(Value::Null)
-    );
+    assert_eq!(build_disallow_namespace_patch(&group, "shop"), patch(Value::Null));
 }
 
 /// Returns the cycles through namespace `policy`, for a webhook with `fields` changed.
@@ -135,11 +125,7 @@ fn find_cycles(fields: &Value) -> Vec<String> {
     let [operator_namespace, group_namespace] = &["vpn", "keys"].map(|name| {
         from_value(json!({ "name": name, "labels": { "name": name } })).expect("metadata")
     });
-    let control_plane = ControlPlane {
-        operator_namespace,
-        group_namespace,
-        group: "cluster",
-    };
+    let control_plane = ControlPlane { operator_namespace, group_namespace, group: "cluster" };
     webhooks.find_cycles("policy", control_plane)
 }
 
@@ -151,10 +137,7 @@ fn a_webhook_is_a_cycle_only_if_it_must_admit_getvpns_pods() {
         (json!({}), "vpn"),
         (rule("*", "*", "*"), "vpn"),
         (rule("", "CREATE", "*/*"), "vpn"),
-        (
-            json!({ "namespaceSelector": except("name", &["vpn"]) }),
-            "keys",
-        ),
+        (json!({ "namespaceSelector": except("name", &["vpn"]) }), "keys"),
     ] {
         let cycles = find_cycles(&fields);
         assert_eq!(cycles.len(), 2, "{fields}");
@@ -207,10 +190,7 @@ fn a_group_is_exported_the_same_before_and_after_its_defaults_are_filled_in() {
     let plan = plan(|_| ());
     let [new, _] = plan.build_group_manifests(&names(&["shop"]), true, "uid");
     let exported = export_for_git(Kind::GetVpnGroup, &new);
-    assert_eq!(
-        export_for_git(Kind::GetVpnGroup, &json!(plan.existing)),
-        exported
-    );
+    assert_eq!(export_for_git(Kind::GetVpnGroup, &json!(plan.existing)), exported);
     // Server-side apply refuses to return to `{}`.
     assert_eq!(exported["spec"]["keyServers"], json!({ "replicas": 3 }));
 }
@@ -226,14 +206,9 @@ fn a_printed_namespace_keeps_the_annotations_of_its_file_but_not_those_of_contro
         "annotations": { "owner": "shop", "openshift.io/sa.scc.mcs": "s0", OPTIONS: options },
         "managedFields": [{ "manager": "flux", "fieldsV1": { "f:metadata": { "f:annotations": owned } } }],
     });
-    let printed = build_namespace_manifest(
-        &from_value(namespace).expect("metadata"),
-        MemberPlacement::Node,
-    );
+    let printed =
+        build_namespace_manifest(&from_value(namespace).expect("metadata"), MemberPlacement::Node);
     let annotations = &printed["metadata"]["annotations"];
-    assert_eq!(
-        [&annotations["owner"], &annotations[OPTIONS]],
-        ["shop", options]
-    );
+    assert_eq!([&annotations["owner"], &annotations[OPTIONS]], ["shop", options]);
     assert_eq!(annotations["openshift.io/sa.scc.mcs"], Value::Null);
 }

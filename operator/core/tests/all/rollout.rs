@@ -66,28 +66,14 @@ fn sole_voter_transfers_leadership_before_removal() {
 #[test]
 fn starts_all_key_servers_with_retained_volumes_before_scaling_down() {
     let replicas = |goal: &RolloutGoal, set: Option<ObservedStatefulSet>| {
-        let observed = ObservedKeyServers {
-            set,
-            ..ObservedKeyServers::default()
-        };
+        let observed = ObservedKeyServers { set, ..ObservedKeyServers::default() };
         plan_rollout("voice", goal, &observed).replicas
     };
     // The group was recreated, so only the retained volumes show that it had three key servers.
-    let recreated = RolloutGoal {
-        bootstrapped: false,
-        retained_replicas: 3,
-        ..goal()
-    };
+    let recreated = RolloutGoal { bootstrapped: false, retained_replicas: 3, ..goal() };
     assert_eq!(replicas(&recreated, None), 3);
-    assert_eq!(
-        replicas(&recreated, stateful_set(3)),
-        3,
-        "scale-down waits for a primary"
-    );
-    let new = RolloutGoal {
-        retained_replicas: 0,
-        ..recreated
-    };
+    assert_eq!(replicas(&recreated, stateful_set(3)), 3, "scale-down waits for a primary");
+    let new = RolloutGoal { retained_replicas: 0, ..recreated };
     assert_eq!(replicas(&new, None), 1);
     assert_eq!(replicas(&new, stateful_set(3)), 1);
 }
@@ -120,20 +106,9 @@ fn waits_until_an_emptied_key_server_has_taken_over_its_vote() {
             pods: (0..5).map(|ordinal| (ordinal, pod(ordinal))).collect(),
             servers: BTreeMap::from([(0, primary)]),
         };
-        plan_rollout(
-            "voice",
-            &RolloutGoal {
-                replicas: 5,
-                ..goal()
-            },
-            &observed,
-        )
-        .step
+        plan_rollout("voice", &RolloutGoal { replicas: 5, ..goal() }, &observed).step
     };
     let learning = [peer(4, true, false), peer(4, false, true)];
     assert_eq!(step(&learning), RolloutStep::Wait(WaitReason::Join(4)));
-    assert!(matches!(
-        step(&[peer(4, true, true)]),
-        RolloutStep::Replace { ordinal: 3, .. }
-    ));
+    assert!(matches!(step(&[peer(4, true, true)]), RolloutStep::Replace { ordinal: 3, .. }));
 }

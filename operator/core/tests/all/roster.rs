@@ -102,8 +102,7 @@ impl Fixture {
         self.elected_at = self.seconds;
         self.topic = MembershipTopic::new("platform/wan".to_owned(), self.now(), self.now());
         let node = "a".to_owned();
-        self.topic
-            .subscribe(AGENT_STREAM, Subscriber::Agent { node });
+        self.topic.subscribe(AGENT_STREAM, Subscriber::Agent { node });
     }
 
     fn add_outsider(&mut self, host: u8) -> &mut Value {
@@ -138,11 +137,7 @@ impl Fixture {
     fn reconcile(&mut self) -> &FeedState {
         let members: Vec<GroupMember> = self.members.iter().map(parse).collect();
         let pods: Vec<Pod> = self.pods.iter().map(parse).collect();
-        let allowed = if self.is_allowed {
-            &self.groups[..]
-        } else {
-            &[]
-        };
+        let allowed = if self.is_allowed { &self.groups[..] } else { &[] };
         let rule = json!({ "name": "pods", "action": "Permit", "between": "Members" });
         let associations: [crds::v1alpha1::SecurityAssociation; 1] = [parse(&json!({
             "metadata": { "namespace": "platform", "name": "pods" },
@@ -158,9 +153,7 @@ impl Fixture {
             &catalog,
             records.iter().map(|(group, entry)| (*group, entry)),
         );
-        let workloads = pods
-            .iter()
-            .map(|pod| Arc::new(Workload::from_pod(pod.clone())));
+        let workloads = pods.iter().map(|pod| Arc::new(Workload::from_pod(pod.clone())));
         let namespace = NamespaceState {
             pods: (workloads.clone())
                 .filter_map(|pod| AdmittedWorkload::from_pod(&pod, &admissions))
@@ -218,10 +211,7 @@ fn pod_with_replaced_labels_stays_and_still_confirms_updates() {
     let mut fixture = Fixture::new();
     let uid = fixture.add_member(1, "web");
     fixture.add_member(2, "web");
-    fixture.send(Request::Join(JoinRequest {
-        pod: uid.clone(),
-        ..JoinRequest::default()
-    }));
+    fixture.send(Request::Join(JoinRequest { pod: uid.clone(), ..JoinRequest::default() }));
     fixture.reconcile();
     for pod in &mut fixture.pods {
         assert_eq!(build_label_repair_patch(&parse(pod)), None);
@@ -241,10 +231,7 @@ fn pod_with_replaced_labels_stays_and_still_confirms_updates() {
 fn pod_that_returns_before_its_member_has_stopped_still_confirms_updates() {
     let mut fixture = Fixture::new();
     let uid = fixture.add_member(1, "web");
-    fixture.send(Request::Join(JoinRequest {
-        pod: uid,
-        ..JoinRequest::default()
-    }));
+    fixture.send(Request::Join(JoinRequest { pod: uid, ..JoinRequest::default() }));
     fixture.reconcile();
     let annotations = fixture.pods[0]["metadata"]["annotations"].take();
     assert!(fixture.reconcile().members.is_empty());

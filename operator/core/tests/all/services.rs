@@ -111,9 +111,8 @@ fn translated_by_rules(
     let node_translated =
         dnat_exempt_addresses(&members, &objects.security_associations, &environment);
     let found = find_services_for_dnat(&services, &slices, &[], &[], &networks);
-    let translated = build_pod_dnat_table(&found, &location(), &node_translated)
-        .services
-        .into_iter();
+    let translated =
+        build_pod_dnat_table(&found, &location(), &node_translated).services.into_iter();
     translated.map(|service| service.name).collect()
 }
 
@@ -123,11 +122,7 @@ fn without_selector(name: &str, cluster_ip: &str) -> Service {
 }
 
 fn names(services: &Services) -> Vec<&str> {
-    services
-        .services
-        .iter()
-        .map(|service| service.name.as_str())
-        .collect()
+    services.services.iter().map(|service| service.name.as_str()).collect()
 }
 
 fn first_port_endpoints(services: &Services) -> Vec<(String, u16, EndpointState)> {
@@ -147,21 +142,12 @@ fn translates_service_whose_endpoint_or_selector_targets_members() {
     let unrelated = service("d", selector);
     let without_selector = service("e", json!({ "selector": {} }));
     let slices = [
-        slice(
-            "a",
-            json!([{ "addresses": ["10.244.0.9"] }, { "addresses": ["10.244.0.3"] }]),
-        ),
+        slice("a", json!([{ "addresses": ["10.244.0.9"] }, { "addresses": ["10.244.0.3"] }])),
         slice("d", json!([{ "addresses": ["10.244.0.9"] }])),
         slice("e", json!([{ "addresses": ["10.244.0.9"] }])),
     ];
     let found = translate(
-        &[
-            unrelated,
-            by_member_selector,
-            without_selector,
-            by_pod,
-            by_endpoint,
-        ],
+        &[unrelated, by_member_selector, without_selector, by_pod, by_endpoint],
         &slices,
         "  podSelector: { matchLabels: { tier: back } }\n",
     );
@@ -195,12 +181,7 @@ fn translates_service_whose_address_or_endpoint_a_rule_covers() {
     ];
     assert_eq!(
         translated_by_rules(&services, &slices, &rules, ""),
-        [
-            "shop/denied",
-            "shop/machine",
-            "shop/no-endpoint-yet",
-            "shop/own-address"
-        ]
+        ["shop/denied", "shop/machine", "shop/no-endpoint-yet", "shop/own-address"]
     );
 }
 
@@ -224,10 +205,7 @@ fn node_translates_exempt_hosts_dns_api_server_and_key_servers() {
     let lists = "  bypass: [{ name: one, destination: 10.96.0.2/32 }, { name: many, destination: 10.96.0.0/16 }]
   failClosed: { allowClear: [{ name: one, destination: 10.96.0.3/32 }] }
 ";
-    assert_eq!(
-        translated_by_rules(&services, &[], &rules, lists),
-        ["shop/other"]
-    );
+    assert_eq!(translated_by_rules(&services, &[], &rules, lists), ["shop/other"]);
 }
 
 #[test]
@@ -236,10 +214,7 @@ fn headless_and_external_names_are_not_translated() {
         json!({ "clusterIPs": ["None"], "clusterIP": "None", "selector": { "app": "web" } }),
         json!({ "clusterIPs": [], "type": "ExternalName", "selector": { "app": "web" } }),
     ] {
-        assert_eq!(
-            translate(&[service("web", spec)], &[], ""),
-            Services::default()
-        );
+        assert_eq!(translate(&[service("web", spec)], &[], ""), Services::default());
     }
 }
 
@@ -288,10 +263,7 @@ fn filters_endpoints_by_readiness_like_kube_proxy() {
 fn an_endpoint_in_two_slices_counts_once_and_as_ready() {
     let terminating = json!({ "ready": false, "serving": true, "terminating": true });
     let slices = [
-        slice(
-            "web",
-            json!([{ "addresses": ["10.244.0.3"], "conditions": terminating }]),
-        ),
+        slice("web", json!([{ "addresses": ["10.244.0.3"], "conditions": terminating }])),
         slice("web", json!([{ "addresses": ["10.244.0.3"] }])),
     ];
     assert_eq!(
@@ -316,21 +288,14 @@ fn matches_ports_by_name_and_protocol_per_slice() {
         { "name": "dns", "port": 5353, "protocol": "UDP" },
     ]))
     .expect("ports");
-    let slices = [
-        slice("web", json!([{ "addresses": ["10.244.0.3"] }])),
-        other,
-    ];
+    let slices = [slice("web", json!([{ "addresses": ["10.244.0.3"] }])), other];
     let found = translate(&[web], &slices, "");
     assert_eq!(found.node_addresses, [address("192.0.2.1")]);
     let ports: Vec<_> = found.services[0]
         .ports
         .iter()
         .map(|port| {
-            let endpoints: Vec<u16> = port
-                .endpoints
-                .iter()
-                .map(|endpoint| endpoint.port)
-                .collect();
+            let endpoints: Vec<u16> = port.endpoints.iter().map(|endpoint| endpoint.port).collect();
             (port.protocol, port.port, port.node_port, endpoints)
         })
         .collect();
@@ -346,11 +311,7 @@ fn matches_ports_by_name_and_protocol_per_slice() {
 
 #[test]
 fn node_addresses_are_left_out_where_no_service_has_a_node_port() {
-    assert!(
-        translate(&[service("web", json!({}))], &[], "")
-            .node_addresses
-            .is_empty()
-    );
+    assert!(translate(&[service("web", json!({}))], &[], "").node_addresses.is_empty());
 }
 
 #[test]
@@ -378,15 +339,9 @@ fn local_traffic_policy_uses_only_same_node_endpoints() {
         ]),
     )];
     let web = service("web", json!({ "internalTrafficPolicy": "Local" }));
-    assert_eq!(
-        first_port_endpoints(&translate(&[web], &slices, "")).len(),
-        1
-    );
+    assert_eq!(first_port_endpoints(&translate(&[web], &slices, "")).len(), 1);
     let web = service("web", json!({}));
-    assert_eq!(
-        first_port_endpoints(&translate(&[web], &slices, "")).len(),
-        2
-    );
+    assert_eq!(first_port_endpoints(&translate(&[web], &slices, "")).len(), 2);
 }
 
 #[test]
@@ -405,16 +360,8 @@ fn topology_hints_apply_only_when_complete_and_matching() {
     };
     let zone = |name: &str| json!({ "forZones": [{ "name": name }] });
     assert_eq!(zones(zone("a"), zone("b")), ["10.244.0.3"]);
-    assert_eq!(
-        zones(zone("b"), zone("b")).len(),
-        2,
-        "no hint matches the zone"
-    );
-    assert_eq!(
-        zones(zone("a"), Value::Null).len(),
-        2,
-        "one endpoint has no hints"
-    );
+    assert_eq!(zones(zone("b"), zone("b")).len(), 2, "no hint matches the zone");
+    assert_eq!(zones(zone("a"), Value::Null).len(), 2, "one endpoint has no hints");
     let node =
         |name: &str| json!({ "forZones": [{ "name": "a" }], "forNodes": [{ "name": name }] });
     assert_eq!(zones(node("node-2"), node("node-1")), ["10.244.1.3"]);
@@ -426,27 +373,17 @@ fn external_addresses_are_translated_only_in_their_own_namespace() {
     service.spec.as_mut().expect("a spec").external_ips = Some(vec!["10.96.0.9".to_owned()]);
     let networks = ["10.0.0.0/8".parse().expect("a network")];
     let own = find_services_for_dnat(&[&service], &[], &[], &[], &networks);
-    let addresses = |service| {
-        build_pod_dnat_table(&[service], &location(), &[])
-            .services
-            .remove(0)
-            .addresses
-    };
+    let addresses =
+        |service| build_pod_dnat_table(&[service], &location(), &[]).services.remove(0).addresses;
     let cluster_ip = address("10.96.0.8");
     assert_eq!(addresses(own[0].without_external_ips()), [cluster_ip]);
-    assert_eq!(
-        addresses(own[0].clone()),
-        [cluster_ip, address("10.96.0.9")]
-    );
+    assert_eq!(addresses(own[0].clone()), [cluster_ip, address("10.96.0.9")]);
 }
 
 #[test]
 fn feed_includes_services_of_any_namespace_that_target_roster_pods() {
     let external = json!({ "externalIPs": ["192.0.2.7"], "internalTrafficPolicy": "Local" });
-    let (web, other) = (
-        service("web", external),
-        without_selector("other", "10.96.0.8"),
-    );
+    let (web, other) = (service("web", external), without_selector("other", "10.96.0.8"));
     let endpoints = slice("web", json!([{ "addresses": ["10.244.0.3"] }]));
     let pod = json!({
         "metadata": { "uid": "1", "annotations": { "getvpn.dev/node-member": "{}" } },
@@ -468,11 +405,7 @@ fn feed_includes_services_of_any_namespace_that_target_roster_pods() {
     let cluster = ClusterState {
         namespaces: [(
             "shop".to_owned(),
-            NamespaceState {
-                pods: vec![pod],
-                services,
-                ..NamespaceState::default()
-            },
+            NamespaceState { pods: vec![pod], services, ..NamespaceState::default() },
         )]
         .into(),
         service_networks: ["10.96.0.0/16".parse().expect("a network")].into(),
@@ -480,34 +413,18 @@ fn feed_includes_services_of_any_namespace_that_target_roster_pods() {
     };
     let now = std::time::Instant::now();
     let mut topic = MembershipTopic::new("shop/wan".to_owned(), now, now);
-    topic.subscribe(
-        1,
-        Subscriber::Agent {
-            node: "a".to_owned(),
-        },
-    );
+    topic.subscribe(1, Subscriber::Agent { node: "a".to_owned() });
     // The namespace no longer participates in the group, so publishing closes this sidecar's
     // stream.
-    topic.subscribe(
-        2,
-        Subscriber::Sidecar {
-            uid: "1".to_owned(),
-            namespace: "shop".to_owned(),
-        },
-    );
+    topic.subscribe(2, Subscriber::Sidecar { uid: "1".to_owned(), namespace: "shop".to_owned() });
     topic.publish(&cluster, &[].into(), now);
-    let [(1, line)] = &topic.poll(now)[..] else {
-        panic!("one message, for the agent")
-    };
-    let Ok(Response::Snapshot(items)) = serde_json::from_slice(line) else {
-        panic!("a snapshot")
-    };
+    let [(1, line)] = &topic.poll(now)[..] else { panic!("one message, for the agent") };
+    let Ok(Response::Snapshot(items)) = serde_json::from_slice(line) else { panic!("a snapshot") };
     assert_eq!(items.members, [address("10.244.0.3")].into());
     assert_eq!(items.passed, [address("10.96.0.8")].into());
     let frontends = items.ports.values().flat_map(|it| &it.frontends);
-    let mut found: Vec<_> = frontends
-        .map(|it| (it.address, it.port, it.local, it.namespace.as_deref()))
-        .collect();
+    let mut found: Vec<_> =
+        frontends.map(|it| (it.address, it.port, it.local, it.namespace.as_deref())).collect();
     found.sort_unstable();
     let expected = [
         (Some(address("10.96.0.7")), 80, true, None),
@@ -524,21 +441,13 @@ fn service_that_lost_its_last_member_is_translated_until_an_outsider_serves_it()
     let mut is_translated = |has_pod: bool, endpoint: Option<&str>| {
         let pod = has_pod.then(|| {
             admitted(
-                Identity {
-                    addresses: vec![address("10.244.0.3")],
-                    ..Identity::default()
-                },
+                Identity { addresses: vec![address("10.244.0.3")], ..Identity::default() },
                 "shop/wan",
                 Default::default(),
             )
         });
-        let endpoints = slice(
-            "web",
-            endpoint
-                .iter()
-                .map(|it| json!({ "addresses": [it] }))
-                .collect(),
-        );
+        let endpoints =
+            slice("web", endpoint.iter().map(|it| json!({ "addresses": [it] })).collect());
         let namespace = NamespaceState {
             pods: Vec::from_iter(pod),
             services: build_streamed_services(&[&service("web", json!({}))], &[&endpoints], &[]),
@@ -549,12 +458,7 @@ fn service_that_lost_its_last_member_is_translated_until_an_outsider_serves_it()
             ..ClusterState::default()
         };
         topic.publish(&cluster, &["shop".to_owned()].into(), now);
-        topic.subscribe(
-            1,
-            Subscriber::Agent {
-                node: "a".to_owned(),
-            },
-        );
+        topic.subscribe(1, Subscriber::Agent { node: "a".to_owned() });
         let (_, line) = topic.poll(now).pop().expect("a message");
         let Ok(Response::Snapshot(items)) = serde_json::from_slice(&line) else {
             panic!("a snapshot")

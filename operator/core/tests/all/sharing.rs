@@ -38,19 +38,11 @@ fn team(name: &str) -> Labels {
 fn a_group_allows_its_own_namespace_and_those_that_it_names_or_selects() {
     let allowed = |spec: &str| {
         let group = &platform(spec).groups[0];
-        [
-            ("platform", "b"),
-            ("shop", "b"),
-            ("data", "a"),
-            ("other", "b"),
-        ]
-        .map(|(namespace, label)| allows_namespace(group, namespace, &team(label)))
+        [("platform", "b"), ("shop", "b"), ("data", "a"), ("other", "b")]
+            .map(|(namespace, label)| allows_namespace(group, namespace, &team(label)))
     };
     assert_eq!(allowed(""), [true, false, false, false]);
-    assert_eq!(
-        allowed("  allowedNamespaces: {}\n"),
-        [true, false, false, false]
-    );
+    assert_eq!(allowed("  allowedNamespaces: {}\n"), [true, false, false, false]);
     assert_eq!(allowed(SHOP), [true, true, true, false]);
     let by_expression = "  allowedNamespaces: { from: Selector, selector: { matchExpressions: [{ key: team, operator: In, values: [a] }] } }\n";
     assert_eq!(allowed(by_expression), [true, false, true, false]);
@@ -62,17 +54,11 @@ fn a_reference_to_another_namespace_never_finds_a_local_group_of_that_name() {
     let own = shop("");
     let catalog = ResourceIndex::new(&own.groups, &own.security_associations, &own.members);
     let result = catalog.resolve_group(&own.members[0]);
-    assert!(
-        matches!(result, Err(MembershipConflict::NotAllowed(_))),
-        "{result:?}"
-    );
+    assert!(matches!(result, Err(MembershipConflict::NotAllowed(_))), "{result:?}");
 
     let shared = platform(SHOP);
     let catalog = catalog.with_groups(&shared.groups, &shared.security_associations);
-    assert_eq!(
-        catalog.find_referenced_group(&own.members[0]),
-        Some(&shared.groups[0])
-    );
+    assert_eq!(catalog.find_referenced_group(&own.members[0]), Some(&shared.groups[0]));
 }
 
 #[test]
@@ -128,11 +114,8 @@ fn key_servers_admit_only_allowed_namespaces_even_after_the_field_is_removed() {
 fn policy_rejects_other_namespaces_by_fqdn_and_by_subject() {
     let admits = |spec: &str, kind, pod: &str| {
         let objects = platform(spec);
-        let report = validate_resources(
-            &objects.groups,
-            &objects.security_associations,
-            &objects.members,
-        );
+        let report =
+            validate_resources(&objects.groups, &objects.security_associations, &objects.members);
         let mut policy = policy::build_with_group_isolation(report.group("wan").expect("valid"))
             .expect("a policy");
         let namespaces = BTreeSet::from(["platform", "shop"].map(String::from));
@@ -155,9 +138,5 @@ fn policy_rejects_other_namespaces_by_fqdn_and_by_subject() {
             assert!(!admits(spec, kind, pod), "{spec} {kind} {pod}");
         }
     }
-    assert!(!admits(
-        by_subject,
-        IdentityKind::DistinguishedName,
-        "db-0.shop"
-    ));
+    assert!(!admits(by_subject, IdentityKind::DistinguishedName, "db-0.shop"));
 }

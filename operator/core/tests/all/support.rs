@@ -36,10 +36,7 @@ pub(crate) fn association(
     rules: &[&str],
     extra_spec: &str,
 ) -> String {
-    let rules: String = rules
-        .iter()
-        .map(|rule| format!("    - {{ {rule} }}\n"))
-        .collect();
+    let rules: String = rules.iter().map(|rule| format!("    - {{ {rule} }}\n")).collect();
     format!(
         "---\napiVersion: getvpn.dev/v1alpha1\nkind: SecurityAssociation\nmetadata: {{ name: {name} }}\nspec:\n  groupRef: {{ name: {group} }}\n  order: {order}\n  rules:\n{rules}{extra_spec}"
     )
@@ -74,10 +71,7 @@ pub(crate) fn injection_allowed() -> ConditionUpdate {
 /// Returns a member pod that `group` has admitted.
 pub(crate) fn admitted(identity: Identity, group: &str, step: MigrationStep) -> AdmittedWorkload {
     AdmittedWorkload {
-        workload: Arc::new(Workload {
-            identity,
-            ..Workload::default()
-        }),
+        workload: Arc::new(Workload { identity, ..Workload::default() }),
         groups: vec![(group.to_owned(), step)],
         ..AdmittedWorkload::default()
     }

@@ -24,10 +24,7 @@ struct Leader {
 }
 
 fn flow(treatment: Treatment, direction: FlowDirection, peer: &str, protocol: u8) -> CountedFlow {
-    CountedFlow {
-        peer: peer.parse().ok(),
-        ..CountedFlow::new(treatment, direction, protocol, 53)
-    }
+    CountedFlow { peer: peer.parse().ok(), ..CountedFlow::new(treatment, direction, protocol, 53) }
 }
 
 fn to_outsider(pod: &mut Value) {
@@ -44,11 +41,8 @@ impl Leader {
             "metadata": { "namespace": "shop", "name": "pods" },
             "spec": { "groupRef": { "name": "wan" }, "order": 1, "rules": [rule] },
         }))));
-        let mut leader = Self {
-            cluster,
-            ledgers: Ledgers::default(),
-            member: parse(group_member(|_| ())),
-        };
+        let mut leader =
+            Self { cluster, ledgers: Ledgers::default(), member: parse(group_member(|_| ())) };
         leader.apply(4, |_| ());
         leader.apply(5, |pod| {
             to_outsider(pod);
@@ -67,9 +61,7 @@ impl Leader {
     fn send(&mut self, host: u8, node: &str, change: impl FnOnce(&mut TrafficCounts)) -> bool {
         let mut counted = Counted {
             group: "shop/wan".to_owned(),
-            subscriber: Subscriber::Agent {
-                node: node.to_owned(),
-            },
+            subscriber: Subscriber::Agent { node: node.to_owned() },
             counts: TrafficCounts {
                 pod: host.to_string(),
                 sends_last: true,
@@ -201,11 +193,8 @@ fn a_left_out_pod_is_a_no_also_after_it_and_the_leader_have_gone() {
 #[test]
 fn an_agent_speaks_only_for_the_members_on_its_node() {
     let mut leader = Leader::new();
-    for (host, node, expected) in [
-        (3, "node-1", true),
-        (3, "node-2", false),
-        (5, "node-1", false),
-    ] {
+    for (host, node, expected) in [(3, "node-1", true), (3, "node-2", false), (5, "node-1", false)]
+    {
         assert_eq!(leader.send(host, node, |_| ()), expected, "{host} {node}");
     }
 }

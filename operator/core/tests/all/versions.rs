@@ -54,10 +54,7 @@ fn group_status_for_versions(servers: &[&str], members: &[(&str, &str)]) -> GetV
 fn group_status_with_members(servers: &[&str], members: MemberCounts) -> GetVpnGroupStatus {
     let objects = load(&group("voice", 7, ""));
     let observed = ObservedKeyServers {
-        servers: (0..)
-            .zip(servers)
-            .map(|(ordinal, version)| server(ordinal, version))
-            .collect(),
+        servers: (0..).zip(servers).map(|(ordinal, version)| server(ordinal, version)).collect(),
         ..ObservedKeyServers::default()
     };
     group_status::compute_status(&GroupStatusInputs {
@@ -96,20 +93,12 @@ fn member_status_for_versions(
     group_spec: &str,
     member_spec: &str,
 ) -> GroupMemberStatus {
-    let objects = load(
-        &[
-            group("voice", 7, group_spec),
-            member("web", "voice", member_spec),
-        ]
-        .concat(),
-    );
+    let objects =
+        load(&[group("voice", 7, group_spec), member("web", "voice", member_spec)].concat());
     let reports: BTreeMap<String, MemberReport> = pods
         .iter()
         .map(|(name, version)| {
-            let report = MemberReport {
-                version: (*version).to_owned(),
-                ..MemberReport::default()
-            };
+            let report = MemberReport { version: (*version).to_owned(), ..MemberReport::default() };
             (format!("uid-{name}"), report)
         })
         .collect();
@@ -191,20 +180,9 @@ fn reports_members_too_old_for_configured_feature() {
     );
     let direction = message_for(&pods, "", "  direction: InboundOptional\n")
         .expect("the outdated member is reported");
-    assert!(
-        direction.contains("`direction: InboundOptional`"),
-        "{direction}"
-    );
-    assert_eq!(
-        message_for(&pods, "", ""),
-        None,
-        "no newer feature is configured"
-    );
-    assert_eq!(
-        message_for(&pods[..1], replication, ""),
-        None,
-        "the member is new enough"
-    );
+    assert!(direction.contains("`direction: InboundOptional`"), "{direction}");
+    assert_eq!(message_for(&pods, "", ""), None, "no newer feature is configured");
+    assert_eq!(message_for(&pods[..1], replication, ""), None, "the member is new enough");
 }
 
 #[test]
@@ -219,11 +197,7 @@ fn reports_orphaned_member_pods() {
     };
     let condition = condition_for(&["web-0", "web-1"]).expect("the condition exists");
     assert_eq!(condition.reason, "GroupMemberGone");
-    assert!(
-        condition.message.contains("`web-0`, `web-1`"),
-        "{}",
-        condition.message
-    );
+    assert!(condition.message.contains("`web-0`, `web-1`"), "{}", condition.message);
     assert_eq!(condition_for(&[]), None);
 }
 
@@ -239,16 +213,10 @@ fn reader_certificate_requires_support_from_all_key_servers() {
         problem: None,
     };
     let mut observed = ObservedKeyServers::default();
-    assert!(
-        !observed.all_support_read_only_clients(),
-        "there are no key servers"
-    );
+    assert!(!observed.all_support_read_only_clients(), "there are no key servers");
     observed.pods = (0..2).map(|ordinal| (ordinal, pod(ordinal))).collect();
     observed.servers = BTreeMap::from([server(0, "2")]);
-    assert!(
-        !observed.all_support_read_only_clients(),
-        "one key server has not responded"
-    );
+    assert!(!observed.all_support_read_only_clients(), "one key server has not responded");
     let (_, mut earlier) = server(1, "1");
     earlier.knows_readers = false;
     observed.servers.insert(1, earlier);

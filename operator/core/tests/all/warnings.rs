@@ -15,10 +15,7 @@ use operator_core::resources::policy::{build, compute_revision_hash, summarize};
 
 /// Returns the warnings for a group whose only SecurityAssociation has `rules`.
 fn warnings(rules: &[&str]) -> Vec<String> {
-    let text = [
-        group("voice", 1, ""),
-        association("own", "voice", 1, rules, ""),
-    ];
+    let text = [group("voice", 1, ""), association("own", "voice", 1, rules, "")];
     let manifests = load(&text.concat());
     let validated =
         validate_with_associations(&manifests.groups[0], &manifests.security_associations)
@@ -37,24 +34,15 @@ fn policy(text: &[String]) -> GroupPolicy {
 }
 
 fn policy_with_rules(rules: &[&str]) -> GroupPolicy {
-    policy(&[
-        group("voice", 1, ""),
-        association("own", "voice", 1, rules, ""),
-    ])
+    policy(&[group("voice", 1, ""), association("own", "voice", 1, rules, "")])
 }
 
 /// Returns the status of a group's only SecurityAssociation, which has `rules`.
 fn association_status(rules: &[&str]) -> SecurityAssociationStatus {
-    let text = [
-        group("voice", 1, ""),
-        association("own", "voice", 1, rules, ""),
-    ];
+    let text = [group("voice", 1, ""), association("own", "voice", 1, rules, "")];
     let manifests = load(&text.concat());
     let built = policy_with_rules(rules);
-    let outcome = AssociationOutcome::Accepted {
-        policy: &built,
-        warnings: warnings(rules),
-    };
+    let outcome = AssociationOutcome::Accepted { policy: &built, warnings: warnings(rules) };
     let now = time_from_millis(0).expect("a time");
     build_status(&manifests.security_associations[0], &outcome, &now)
 }
@@ -62,13 +50,7 @@ fn association_status(rules: &[&str]) -> SecurityAssociationStatus {
 // GET VPN row 8
 #[test]
 fn warns_about_rules_for_public_addresses() {
-    for private in [
-        "10.0.0.0/8",
-        "172.20.0.0/16",
-        "192.168.1.0/24",
-        "100.64.0.0/10",
-        "fd00::/8",
-    ] {
+    for private in ["10.0.0.0/8", "172.20.0.0/16", "192.168.1.0/24", "100.64.0.0/10", "fd00::/8"] {
         assert_eq!(warnings(&[&permit("a", private)]), Vec::<String>::new());
     }
     for public in ["8.8.8.0/24", "0.0.0.0/0", "172.0.0.0/8", "2a00::/12"] {
@@ -83,11 +65,7 @@ fn warns_about_rules_for_public_addresses() {
     // The warning appears in the SecurityAssociation's `Accepted` condition.
     let status = association_status(&[&permit("web", "8.8.8.0/24")]);
     let condition = find_condition(&status.conditions, CONDITION_ACCEPTED).expect("a condition");
-    assert!(
-        condition
-            .message
-            .contains("public addresses (`8.8.8.0/24`)")
-    );
+    assert!(condition.message.contains("public addresses (`8.8.8.0/24`)"));
 }
 
 // GET VPN row 109
@@ -112,9 +90,8 @@ fn warns_about_missing_mirror_rule() {
 // GET VPN row 121
 #[test]
 fn suggests_aggregating_adjacent_networks() {
-    let rules: Vec<String> = (0..40)
-        .map(|index| permit(&format!("r{index}"), &format!("10.3.{index}.0/24")))
-        .collect();
+    let rules: Vec<String> =
+        (0..40).map(|index| permit(&format!("r{index}"), &format!("10.3.{index}.0/24"))).collect();
     let refs: Vec<&str> = rules.iter().map(String::as_str).collect();
     assert_eq!(
         warnings(&refs),
@@ -122,9 +99,8 @@ fn suggests_aggregating_adjacent_networks() {
             "40 permit rules cover adjacent networks and could be merged into 2 (10.3.0.0/19, 10.3.32.0/21); fewer, wider rules take fewer SAs"
         ]
     );
-    let non_adjacent: Vec<String> = (0..40)
-        .map(|index| permit(&format!("r{index}"), &format!("10.{index}.7.0/24")))
-        .collect();
+    let non_adjacent: Vec<String> =
+        (0..40).map(|index| permit(&format!("r{index}"), &format!("10.{index}.7.0/24"))).collect();
     let refs: Vec<&str> = non_adjacent.iter().map(String::as_str).collect();
     assert_eq!(warnings(&refs), Vec::<String>::new());
 }
@@ -172,10 +148,7 @@ fn a_hundred_permits_make_two_hundred_sas() {
         object("high", 2, &refs(&high)),
     ]);
     let counts = summarize(&built);
-    assert_eq!(
-        (counts.permit_rules, counts.security_associations),
-        (100, 200)
-    );
+    assert_eq!((counts.permit_rules, counts.security_associations), (100, 200));
 }
 
 // GET VPN row 122
@@ -186,11 +159,7 @@ fn bypass_of_one_member_does_not_affect_other_members() {
         association("own", "voice", 1, &[&permit("all", "10.0.0.0/8")], ""),
         member("others", "voice", ""),
     ];
-    let routing = member(
-        "branch",
-        "voice",
-        "  bypass: [{ name: ospf, protocol: OSPF }]\n",
-    );
+    let routing = member("branch", "voice", "  bypass: [{ name: ospf, protocol: OSPF }]\n");
     let with_routing = [base.to_vec(), vec![routing]].concat();
     // `evaluate` returns the group's policy revision and each member's fail-close exemptions.
     let evaluate = |text: &[String]| {
@@ -201,19 +170,13 @@ fn bypass_of_one_member_does_not_affect_other_members() {
         let members = manifests.members.iter();
         let exemptions = members
             .map(|member| flows_allowed_before_registration(member, &MemberEnvironment::default()));
-        (
-            compute_revision_hash(&group_policy),
-            exemptions.collect::<Vec<_>>(),
-        )
+        (compute_revision_hash(&group_policy), exemptions.collect::<Vec<_>>())
     };
     let (before, others) = evaluate(&base);
     let (after, all) = evaluate(&with_routing);
     assert_eq!(before, after);
     assert_eq!(others[0], all[0]);
-    assert!(
-        all[1].iter().any(|flow| flow.name == "ospf"),
-        "the bypass flow is exempt"
-    );
+    assert!(all[1].iter().any(|flow| flow.name == "ospf"), "the bypass flow is exempt");
 }
 
 // GET VPN rows 125, 127, 128, 130
@@ -243,10 +206,7 @@ fn uncovered_names(
     member_spec: &str,
     pods: &[&[&str]],
 ) -> Vec<String> {
-    let text = [
-        group("voice", 1, group_spec),
-        association("own", "voice", 1, rules, ""),
-    ];
+    let text = [group("voice", 1, group_spec), association("own", "voice", 1, rules, "")];
     let objects = load(&member("phones", "voice", member_spec));
     let pod_addresses: Vec<PodAddresses> = pods
         .iter()
@@ -312,18 +272,10 @@ fn ignores_intentionally_unencrypted_pods() {
         "name: own, action: Deny, source: 10.244.0.0/16, destination: 0.0.0.0/0",
         "name: own, action: Deny, source: 192.168.0.0/16, destination: 10.0.0.0/8",
     ] {
-        assert_eq!(
-            uncovered_names(&[deny, &other], "", "", pod),
-            [""; 0],
-            "{deny}"
-        );
+        assert_eq!(uncovered_names(&[deny, &other], "", "", pod), [""; 0], "{deny}");
     }
     let stream = "name: stream, action: Permit, source: 192.168.0.0/16, destination: 239.1.0.0/16";
-    assert_eq!(
-        uncovered_names(&[stream], "", "", pod),
-        [""; 0],
-        "any pod may receive multicast"
-    );
+    assert_eq!(uncovered_names(&[stream], "", "", pod), [""; 0], "any pod may receive multicast");
     let receive_only = "  direction: ReceiveOnly\n";
     for (group_spec, member_spec, warns) in [
         ("", "", true),
@@ -332,11 +284,7 @@ fn ignores_intentionally_unencrypted_pods() {
         ("", "  direction: InboundOptional\n", true),
         ("", "  direction: InboundOnly\n", false),
         ("", "  bypass: [{ name: all }]\n", false),
-        (
-            "",
-            "  bypass: [{ name: others, destination: 192.168.0.0/16 }]\n",
-            false,
-        ),
+        ("", "  bypass: [{ name: others, destination: 192.168.0.0/16 }]\n", false),
         ("", "  bypass: [{ name: routing, protocol: OSPF }]\n", true),
         // A pod's status does not list the addresses of secondary interfaces.
         ("", "  interfaces: [net1]\n", false),

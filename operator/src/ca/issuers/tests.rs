@@ -28,9 +28,7 @@ fn build_intermediate(edit: impl FnOnce(&mut CertificateParams)) -> Intermediate
     let [root_key, key] = [(); 2].map(|()| KeyPair::generate().expect("a key"));
     let root = parameters.self_signed(&root_key).expect("signed").pem();
     let issuer = Issuer::new(parameters.clone(), root_key);
-    parameters
-        .distinguished_name
-        .push(DnType::CommonName, "getvpn");
+    parameters.distinguished_name.push(DnType::CommonName, "getvpn");
     parameters.not_after = date_time_ymd(1970, 1, 1) + runtime::clock::since_epoch() + 90 * DAY;
     edit(&mut parameters);
     Intermediate {
@@ -65,10 +63,9 @@ async fn a_running_group_moves_to_the_users_ca_and_back_with_overlapping_trust()
     let ca = build_intermediate(|_| {});
     put_secret(&server, "voice", &(ca.root + &ca.certificate), &ca.key);
 
-    for (secret, old, new) in [
-        (Some("company"), &own, &ca.certificate),
-        (None, &ca.certificate, &own),
-    ] {
+    for (secret, old, new) in
+        [(Some("company"), &own, &ca.certificate), (None, &ca.certificate, &own)]
+    {
         let both = format!("{new}{old}");
         for (wait, expected) in [
             (Duration::ZERO, [old, old, &both]),
@@ -123,14 +120,10 @@ async fn a_new_group_trusts_only_the_intermediate_and_no_certificate_outlives_it
     let identity = "web.wan.member.getvpn";
     let parameters = CertificateParams::new([identity.to_owned()]).expect("a name");
     let request = parameters.serialize_request(&KeyPair::generate().expect("a key"));
-    let request = request
-        .and_then(|request| request.pem())
-        .expect("a request");
+    let request = request.and_then(|request| request.pem()).expect("a request");
     let voice = group("voice", &json!({ "groupID": 1, "keyServers": {} }));
     store.clock_offset = 87 * DAY;
-    let issued = store
-        .issue_member_certificate(&voice, &request, identity)
-        .await;
+    let issued = store.issue_member_certificate(&voice, &request, identity).await;
     let issued = issued.expect("a certificate");
     let [found, issuer] = [&issued.chain, &ca.certificate]
         .map(|pem| inspect_certificate(pem, &ca.certificate).expect("a certificate"));
@@ -138,9 +131,7 @@ async fn a_new_group_trusts_only_the_intermediate_and_no_certificate_outlives_it
     assert!(issued.renew_after_seconds <= DAY.as_secs());
 
     store.clock_offset = 91 * DAY;
-    let refusal = store
-        .issue_member_certificate(&voice, &request, identity)
-        .await;
+    let refusal = store.issue_member_certificate(&voice, &request, identity).await;
     assert!(matches!(refusal, Err(CaError::Expired(_))));
 }
 
@@ -180,37 +171,17 @@ async fn a_ca_whose_certificates_would_be_refused_is_not_used() {
     let expired = build_intermediate(|parameters| parameters.not_after = date_time_ymd(2001, 1, 1));
     let elsewhere = constrain("example.com");
     for (group, certificate, key, expected) in [
-        (
-            "video",
-            &good.certificate,
-            &good.key,
-            "needs the annotation",
-        ),
+        ("video", &good.certificate, &good.key, "needs the annotation"),
         ("voice", &good.certificate, &leaf.key, "signature"),
-        (
-            "voice",
-            &leaf.certificate,
-            &leaf.key,
-            "not allowed to issue",
-        ),
+        ("voice", &leaf.certificate, &leaf.key, "not allowed to issue"),
         ("voice", &expired.certificate, &expired.key, "has expired"),
-        (
-            "voice",
-            &elsewhere.certificate,
-            &elsewhere.key,
-            "constraint",
-        ),
+        ("voice", &elsewhere.certificate, &elsewhere.key, "constraint"),
         ("voice", &String::new(), &good.key, "is empty"),
     ] {
         put_secret(&server, group, certificate, key);
-        let updated = store
-            .update_ike_issuers("wan", "voice", Some("company"))
-            .await;
+        let updated = store.update_ike_issuers("wan", "voice", Some("company")).await;
         let error = updated.expect_err(expected).to_string();
-        assert!(
-            error.contains("`company`") && error.contains(expected),
-            "{error}"
-        );
+        assert!(error.contains("`company`") && error.contains(expected), "{error}");
         let issuers = store.ike_issuers("wan", "voice").await.expect("CAs");
         assert_eq!(issuers.trust_bundle(), before[2]);
     }

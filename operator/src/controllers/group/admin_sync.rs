@@ -101,25 +101,18 @@ pub(super) async fn sync_group(
     if let Some(desired) = desired.policy
         && find_group_status(observed, ordinal, &name).is_none()
         && primary.has_evictions()
-        && let PolicyPushOutcome::Accepted(view) = primary
-            .push_policy(&desired.closed(), observed, None)
-            .await?
+        && let PolicyPushOutcome::Accepted(view) =
+            primary.push_policy(&desired.closed(), observed, None).await?
     {
         replace_group_status(observed, ordinal, *view);
     }
     if let Some(view) = find_group_status(observed, ordinal, &name) {
-        primary
-            .restore_evictions(cluster_id.as_deref(), view)
-            .await?;
+        primary.restore_evictions(cluster_id.as_deref(), view).await?;
         primary.evict_retired_hosts().await?;
     }
     if let Some(desired) = desired.policy {
         let pushed = primary
-            .push_policy(
-                desired,
-                observed,
-                find_group_status(observed, ordinal, &name),
-            )
+            .push_policy(desired, observed, find_group_status(observed, ordinal, &name))
             .await?;
         outcome.policy_active = Some(!matches!(pushed, PolicyPushOutcome::Rejected(_)));
         match pushed {
@@ -139,9 +132,7 @@ pub(super) async fn sync_group(
     let mut rows = primary.report_terminated_member_pods(listed).await;
     if let Some(admitted) = desired.namespaces {
         let active = outcome.policy_active == Some(true);
-        rows = primary
-            .evict_disallowed_members(rows, admitted, active)
-            .await?;
+        rows = primary.evict_disallowed_members(rows, admitted, active).await?;
     }
     if let Some(access) = desired.link.filter(|_| outcome.policy_active == Some(true)) {
         primary.follow_evictions(access, &rows).await?;
@@ -265,11 +256,7 @@ impl PrimaryKeyServerSession<'_> {
             }
             other => other.admin_context("push the policy to the key servers")?,
         };
-        tracing::info!(
-            group = desired.name,
-            revision,
-            "the key servers accepted the policy"
-        );
+        tracing::info!(group = desired.name, revision, "the key servers accepted the policy");
         self.state.context.metrics.policies_pushed.inc();
         self.group_state.active_policy = Some((view.policy_revision, revision));
         Ok(PolicyPushOutcome::Accepted(Box::new(view)))
@@ -402,18 +389,11 @@ impl PrimaryKeyServerSession<'_> {
         if fresh && let Some(rows) = self.state.member_lists.get(namespace, name) {
             return Ok(rows);
         }
-        let listed = self
-            .client
-            .members(name)
-            .await
-            .admin_context("list the members")?;
+        let listed = self.client.members(name).await.admin_context("list the members")?;
         self.group_state.last_member_listing = Some((now, view.members, view.generation));
         self.group_state.evicted = None;
         let keyed_by_name = |row: MemberRow| {
-            (
-                names::member_name_from_identity(&row.identity, namespace, name),
-                row,
-            )
+            (names::member_name_from_identity(&row.identity, namespace, name), row)
         };
         Ok(Arc::new(listed.into_iter().map(keyed_by_name).collect()))
     }
@@ -422,11 +402,8 @@ impl PrimaryKeyServerSession<'_> {
 /// Returns the value of the `getvpn.dev/rekey-requested-at` annotation, or `None` if it is absent
 /// or already handled.
 fn pending_rekey_request(group: &GetVpnGroup) -> Option<String> {
-    let request = truncate_rekey_annotation(
-        group
-            .annotations()
-            .get(labels::REKEY_REQUESTED_AT_ANNOTATION)?,
-    );
+    let request =
+        truncate_rekey_annotation(group.annotations().get(labels::REKEY_REQUESTED_AT_ANNOTATION)?);
     let status = group.status.as_ref();
     let handled = status.and_then(|status| status.last_handled_rekey_request.as_ref());
     (handled != Some(&request)).then_some(request)

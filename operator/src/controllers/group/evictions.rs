@@ -30,9 +30,7 @@ fn may_have_lost_evictions(
     group_status: &GroupStatus,
 ) -> bool {
     recorded.formation != cluster_id
-        || recorded
-            .epoch
-            .is_some_and(|epoch| Ok(epoch) != i64::try_from(group_status.epoch))
+        || recorded.epoch.is_some_and(|epoch| Ok(epoch) != i64::try_from(group_status.epoch))
         || recorded.key_generation > i64::try_from(group_status.generation).ok()
 }
 

@@ -114,14 +114,8 @@ pub(super) async fn reconcile(
         (true, false) => CA_SECRET_CHECK_INTERVAL,
         (true, true) => SECRET_CHECK_INTERVAL,
     };
-    let mut conflicts = reconcile_secrets(
-        state,
-        &inputs,
-        &set_state.observed,
-        check_interval,
-        group_state,
-    )
-    .await?;
+    let mut conflicts =
+        reconcile_secrets(state, &inputs, &set_state.observed, check_interval, group_state).await?;
     let objects = build_objects(&inputs);
     apply_supporting_objects(state, &objects, &mut conflicts).await?;
     if observe_result.is_err() {
@@ -129,10 +123,7 @@ pub(super) async fn reconcile(
         // CAs do not exist yet.
         fetch_key_server_state(state, &namespace, &group, set_state).await?;
     }
-    if !conflicts
-        .iter()
-        .all(ConflictingObject::affects_only_optional_object)
-    {
+    if !conflicts.iter().all(ConflictingObject::affects_only_optional_object) {
         // Do not apply the StatefulSet if an unrelated object has taken a name that the key servers
         // need. New pods would use that object. Running key servers are unaffected.
         return Err(Error::NameConflict(conflicts).into());
@@ -185,11 +176,7 @@ pub(super) async fn reconcile(
     execute_rollout_step(state, &inputs, set_state, &next.step).await?;
     // Return any volume expansion error last, so that the error does not block the rollout.
     expand_result?;
-    if conflicts.is_empty() {
-        Ok(())
-    } else {
-        Err(Error::NameConflict(conflicts).into())
-    }
+    if conflicts.is_empty() { Ok(()) } else { Err(Error::NameConflict(conflicts).into()) }
 }
 
 /// Reconciles the key servers' Secrets if their settings changed or `check_interval` has elapsed.
@@ -207,12 +194,7 @@ async fn reconcile_secrets(
     // key immediately. Track the Secret's `resourceVersion`, so that such an edit also updates the
     // key servers' Secrets.
     let psk_version = match &inputs.pre_shared_keys {
-        Some(name) => {
-            state
-                .secrets
-                .fetch_resource_version(&inputs.namespace, name)
-                .await?
-        }
+        Some(name) => state.secrets.fetch_resource_version(&inputs.namespace, name).await?,
         None => None,
     };
     let supports_readers = observed.all_support_read_only_clients();
@@ -224,10 +206,7 @@ async fn reconcile_secrets(
     if fresh && group_state.secrets_fingerprint == inputs_fingerprint {
         return Ok(Vec::new());
     }
-    let conflicts = state
-        .secrets
-        .reconcile_key_server_secrets(inputs, supports_readers)
-        .await?;
+    let conflicts = state.secrets.reconcile_key_server_secrets(inputs, supports_readers).await?;
     // If an unrelated Secret has taken a required name, check again in the next reconcile. No watch
     // event reports when the name becomes free.
     group_state.secrets_checked_at = conflicts.is_empty().then_some(now);
@@ -247,10 +226,7 @@ async fn apply_supporting_objects(
         ($object:expr, $store:expr) => {
             collect_name_conflicts(
                 conflicts,
-                state
-                    .applier
-                    .apply_with_cached_metadata(&$object, &$store)
-                    .await,
+                state.applier.apply_with_cached_metadata(&$object, &$store).await,
             )?
         };
     }
@@ -342,9 +318,8 @@ async fn plan_volume_expansion(
     if step == VolumeExpansionStep::Done {
         group_state.verified_storage = desired;
     } else {
-        set_state.expanding_claims = storage::find_undersized_claims(size, &claims)
-            .map(str::to_owned)
-            .collect();
+        set_state.expanding_claims =
+            storage::find_undersized_claims(size, &claims).map(str::to_owned).collect();
     }
     Ok(step)
 }
@@ -368,9 +343,7 @@ async fn expand_volumes(
             "metadata": { "resourceVersion": claim.metadata.resource_version },
             "spec": { "resources": { "requests": { "storage": size } } },
         });
-        kube_requests::merge_patch(&api, name, patch)
-            .await
-            .api_context(operation)?;
+        kube_requests::merge_patch(&api, name, patch).await.api_context(operation)?;
         tracing::info!(namespace, claim = name, size, "expanding a volume");
     }
     Ok(())
@@ -404,9 +377,7 @@ async fn apply_stateful_set(
         }
         desired = with_existing_volume_claim_templates(desired, existing);
     }
-    let replicas = existing
-        .as_ref()
-        .and_then(|existing| existing.spec.as_ref()?.replicas);
+    let replicas = existing.as_ref().and_then(|existing| existing.spec.as_ref()?.replicas);
     let current_replicas = usize::try_from(replicas.unwrap_or(0)).unwrap_or(0);
     // Before scaling up, check that unrelated PVCs do not already use the new PVC names. A key
     // server would mount such a PVC, and Kubernetes would later delete the PVC with the key server.
@@ -414,11 +385,7 @@ async fn apply_stateful_set(
     fetch::check_pvc_ownership(client, &inputs.namespace, &inputs.group, new_ordinals).await?;
     let desired = with_replicas(desired, next.replicas);
     let existing = existing.as_deref().map(|set| &set.metadata);
-    state
-        .applier
-        .apply_if_changed(&desired, existing)
-        .await
-        .map(drop)
+    state.applier.apply_if_changed(&desired, existing).await.map(drop)
 }
 
 async fn execute_rollout_step(
@@ -450,10 +417,7 @@ async fn execute_rollout_step(
                 removed
                     .admin_context(&format!("remove key server {name} from the Raft cluster"))?;
             } else {
-                client
-                    .step_down()
-                    .await
-                    .admin_context("transfer Raft leadership")?;
+                client.step_down().await.admin_context("transfer Raft leadership")?;
             }
         }
         RolloutStep::Replace { ordinal, uid } => {

@@ -22,12 +22,7 @@ impl PrimaryKeyServerSession<'_> {
         let listed = BTreeSet::from_iter(listed.map(|identity| identity.exact));
         let disallowed = rows.iter().filter(|(name, _)| !access.allows(name));
         let disallowed = disallowed.map(|(_, row)| &row.identity);
-        for member in access
-            .evicted
-            .difference(&listed)
-            .chain(disallowed)
-            .cloned()
-        {
+        for member in access.evicted.difference(&listed).chain(disallowed).cloned() {
             tracing::info!(group = self.name, member, "evicting a member from a link");
             let evicted = self.client.evict(self.name, &EvictRequest { member }).await;
             evicted.admin_context("evict a member from a link")?;

@@ -76,9 +76,7 @@ pub(super) async fn reconcile(
         let Some(group) = current else {
             manifest["metadata"]["annotations"] = json!({ HASH_ANNOTATION: hash });
             let parameters = PatchParams::apply(labels::FIELD_MANAGER).force();
-            let applied = groups
-                .patch(&name, &parameters, &Patch::Apply(manifest))
-                .await;
+            let applied = groups.patch(&name, &parameters, &Patch::Apply(manifest)).await;
             let group = applied.api_context(|| format!("apply GetVpnGroup {namespace}/{name}"))?;
             ensure_association(context, &group).await?;
             continue;
@@ -93,21 +91,14 @@ pub(super) async fn reconcile(
             || is_condition_true(conditions.unwrap_or_default(), CONDITION_READY)
         {
             let issuers = context.ca_store.ike_issuers(&namespace, &name).await?;
-            certificates
-                .key_servers
-                .push((name, issuers.trust_bundle()));
+            certificates.key_servers.push((name, issuers.trust_bundle()));
         }
     }
     // A link that has lost its status finds its key servers again.
     let declared = (parent.spec.site.iter()).flat_map(|site| {
         (parent.spec.links.iter()).map(|entry| link::name_group(&site.name, &entry.name))
     });
-    let needed = Vec::from_iter(
-        link::list(parent)
-            .iter()
-            .map(link::group_name)
-            .chain(declared),
-    );
+    let needed = Vec::from_iter(link::list(parent).iter().map(link::group_name).chain(declared));
     for group in context.cache.groups.list(is_own) {
         let name = group.name_any();
         if !needed.contains(&name) && group.metadata.deletion_timestamp.is_none() {

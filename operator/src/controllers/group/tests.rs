@@ -43,10 +43,7 @@ pub(in crate::controllers) async fn start_controller_state(
     tokio::time::timeout(Duration::from_secs(30), context.cache.wait_until_synced())
         .await
         .expect("listed");
-    Arc::new(ControllerState::new(
-        context,
-        Arc::new(WorkQueues::default()),
-    ))
+    Arc::new(ControllerState::new(context, Arc::new(WorkQueues::default())))
 }
 
 /// Reconciles the group once. Returns the message of the `Stalled` condition if there is a name
@@ -85,9 +82,7 @@ async fn reports_name_conflicts_and_leaves_third_party_objects_untouched() {
     let mut tasks = JoinSet::new();
     let state = start_controller_state(&server, &mut tasks).await;
 
-    let message = reconcile_once(&server, &state)
-        .await
-        .expect("names are taken");
+    let message = reconcile_once(&server, &state).await.expect("names are taken");
     for expected in ["Secret `news-admin`", "ConfigMap `news-ks`", "delete them"] {
         assert!(message.contains(expected), "{message}");
     }
@@ -97,9 +92,7 @@ async fn reports_name_conflicts_and_leaves_third_party_objects_untouched() {
     }
 
     server.remove(CONFIG_MAP_PATH);
-    let message = reconcile_once(&server, &state)
-        .await
-        .expect("names are taken");
+    let message = reconcile_once(&server, &state).await.expect("names are taken");
     assert!(!message.contains("ConfigMap"), "{message}");
     let claim = "PersistentVolumeClaim `state-news-ks-0`";
     assert!(message.contains(claim), "{message}");
@@ -107,13 +100,8 @@ async fn reports_name_conflicts_and_leaves_third_party_objects_untouched() {
 
     // Key servers can start without the admin certificate Secret.
     server.remove(CLAIM_PATH);
-    let message = reconcile_once(&server, &state)
-        .await
-        .expect("a name is taken");
-    assert!(
-        message.starts_with("Secret `news-admin` is not owned"),
-        "{message}"
-    );
+    let message = reconcile_once(&server, &state).await.expect("a name is taken");
+    assert!(message.starts_with("Secret `news-admin` is not owned"), "{message}");
     assert!(server.get(STATEFUL_SET_PATH).is_some());
     assert_eq!(server.get(SECRET_PATH).as_ref(), Some(&third_party[0].1));
 
@@ -144,13 +132,8 @@ async fn reports_conflicting_enrolment_config_map() {
     );
     let publish = || ca_bundle::publish_ca_bundle(&state.context, &state.applier, "an authority");
     assert_eq!(publish().await.len(), 1);
-    let message = reconcile_once(&server, &state)
-        .await
-        .expect("a name is taken");
-    assert!(
-        message.contains("ConfigMap `getvpn-enrolment`"),
-        "{message}"
-    );
+    let message = reconcile_once(&server, &state).await.expect("a name is taken");
+    assert!(message.contains("ConfigMap `getvpn-enrolment`"), "{message}");
     assert_eq!(server.get(ENROLMENT_CONFIG_MAP_PATH), Some(third_party));
 
     server.remove(ENROLMENT_CONFIG_MAP_PATH);
@@ -165,10 +148,8 @@ async fn uses_manually_restored_sealing_key_unchanged() {
     for (key, used) in [(json!(key), true), (json!("YQ=="), false)] {
         let server = FakeApiServer::default();
         server.put(GROUP_PATH, group());
-        let third_party = server.put(
-            SEALING_SECRET_PATH,
-            json!({ "metadata": {}, "data": { "key": key } }),
-        );
+        let third_party =
+            server.put(SEALING_SECRET_PATH, json!({ "metadata": {}, "data": { "key": key } }));
         let mut tasks = JoinSet::new();
         let state = start_controller_state(&server, &mut tasks).await;
         assert_eq!(reconcile_once(&server, &state).await.is_none(), used);

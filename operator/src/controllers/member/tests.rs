@@ -32,13 +32,9 @@ async fn status_names_only_the_pods_on_a_dead_node() {
     let member = serde_json::from_value(server.put(PATH, member)).expect("a GroupMember");
     let state = start_controller_state(&server, &mut tasks).await;
 
-    reconcile(
-        Arc::new(member),
-        state.clone(),
-        Arc::new(Reader::new(&state.context.cache.index)),
-    )
-    .await
-    .expect("reconciled");
+    reconcile(Arc::new(member), state.clone(), Arc::new(Reader::new(&state.context.cache.index)))
+        .await
+        .expect("reconciled");
 
     let status = server.get(PATH).expect("a GroupMember")["status"].take();
     let status: GroupMemberStatus = serde_json::from_value(status).expect("a status");
@@ -98,28 +94,19 @@ async fn try_plan_migration(
     let rule = json!({ "name": "pods", "action": "Permit", "between": "Members" });
     let spec = json!({ "groupRef": { "name": "news" }, "order": 1, "rules": [rule] });
     let association = json!({ "metadata": metadata("pods"), "spec": spec });
-    server.put(
-        &format!("{RESOURCES}/securityassociations/pods"),
-        association,
-    );
+    server.put(&format!("{RESOURCES}/securityassociations/pods"), association);
     let path = format!("{RESOURCES}/groupmembers/web");
     let spec = json!({ "groupRef": { "name": "news" }, "podSelector": {} });
-    let member = server.put(
-        &path,
-        json!({ "metadata": metadata("web"), "spec": spec, "status": status }),
-    );
+    let member =
+        server.put(&path, json!({ "metadata": metadata("web"), "spec": spec, "status": status }));
     let member = serde_json::from_value(member).expect("a GroupMember");
     let state = start_controller_state(&server, &mut tasks).await;
     if lags {
         (state.context.cache.index)
             .update(|index| index.delete(ObjectKind::Pod, "wan", "web-0", runtime::clock::now()));
     }
-    reconcile(
-        Arc::new(member),
-        state.clone(),
-        Arc::new(Reader::new(&state.context.cache.index)),
-    )
-    .await?;
+    reconcile(Arc::new(member), state.clone(), Arc::new(Reader::new(&state.context.cache.index)))
+        .await?;
     let status = server.get(&path).expect("a GroupMember")["status"].take();
     assert!(status["migration"].is_object(), "{status}");
     Ok(status["migration"].clone())

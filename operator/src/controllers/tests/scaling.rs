@@ -70,20 +70,12 @@ async fn members_list_no_pods_and_write_only_changes() {
         assert_eq!(list_requests, 0);
         assert_eq!(writes, count);
         let context = &state.context;
-        let validate = || {
-            context
-                .cache
-                .index
-                .read(|view| Arc::clone(view.settings("wan")))
-        };
+        let validate = || context.cache.index.read(|view| Arc::clone(view.settings("wan")));
         let first_validation = validate();
         let (list_requests, writes) = reconcile_all_members(&server, &state, count).await;
         assert_eq!(list_requests, 0);
         assert_eq!(writes, 0, "nothing changed");
-        assert!(
-            Arc::ptr_eq(&first_validation, &validate()),
-            "the validation result is reused"
-        );
+        assert!(Arc::ptr_eq(&first_validation, &validate()), "the validation result is reused");
         assert_eq!(state.context.cache.members.all().len(), count);
         assert_eq!(state.context.cache.members.all()[0].name_any(), "m-0");
     }

@@ -24,18 +24,11 @@ async fn request(
     let node = node.to_owned();
     let mut watches =
         ConfigurationWatches::new(state.clone(), StreamOwner::Agent { node }, &sender);
-    let group = GroupReport {
-        group_id: 1,
-        registered: true,
-        ..GroupReport::default()
-    };
+    let group = GroupReport { group_id: 1, registered: true, ..GroupReport::default() };
     watches.start(Box::new(ConfigurationWatch {
         pod: pod.parse().expect("a pod"),
         addresses: vec![[10, 0, 0, 9].into()],
-        report: MemberReport {
-            groups: vec![group],
-            ..MemberReport::default()
-        },
+        report: MemberReport { groups: vec![group], ..MemberReport::default() },
         ..ConfigurationWatch::default()
     }));
     let line = outgoing.recv().await.expect("a response");
@@ -51,10 +44,7 @@ async fn an_agent_is_served_only_for_the_pods_of_its_node() {
     let (state, _tasks) = start_state(&server).await;
     let key: PodName = pod.parse().expect("a pod");
     let report = || (state.context.cache.index).read(|view| view.report(&key.uid).cloned());
-    assert_eq!(
-        request(&state, "node-2", &pod).await.1,
-        Err("NotItsNode".to_owned())
-    );
+    assert_eq!(request(&state, "node-2", &pod).await.1, Err("NotItsNode".to_owned()));
     assert_eq!(report(), None);
     assert_eq!(request(&state, "node-1", &pod).await.1, Ok(()));
     assert!(report().is_some());

@@ -20,15 +20,9 @@ async fn post(
     let (client, _tasks) = start_endpoint(server).await;
     let request = Request::post(path)
         .header("content-type", "application/json")
-        .header(
-            "authorization",
-            format!("Bearer {}", token(caller, TOKEN_AUDIENCE)),
-        )
+        .header("authorization", format!("Bearer {}", token(caller, TOKEN_AUDIENCE)))
         .body(Body::from(body.to_string().into_bytes()));
-    let response = client
-        .send(request.expect("a request"))
-        .await
-        .expect("a response");
+    let response = client.send(request.expect("a request")).await.expect("a response");
     let status = response.status();
     let body = response.into_body().collect_bytes().await.expect("a body");
     (status, serde_json::from_slice(&body).expect("JSON"))
@@ -60,10 +54,7 @@ async fn enrol_without_labels(
 async fn pod_without_labels_keeps_its_group_member_but_cannot_use_that_of_a_gateway() {
     for (member, expected) in [("web", StatusCode::OK), ("edge", StatusCode::FORBIDDEN)] {
         let (server, _) = set_up_cluster();
-        assert_eq!(
-            enrol_without_labels(&server, &[member], &[1]).await,
-            expected
-        );
+        assert_eq!(enrol_without_labels(&server, &[member], &[1]).await, expected);
     }
 }
 
@@ -90,9 +81,7 @@ async fn agent_removes_only_the_members_of_pods_that_opted_out() {
         });
         let pod = server.put(&format!("{CORE_API_PATH}/pods/{name}"), pod);
         let uid = pod["metadata"]["uid"].as_str().expect("a UID");
-        format!("wan/{name}/{uid}")
-            .parse::<PodName>()
-            .expect("a name")
+        format!("wan/{name}/{uid}").parse::<PodName>().expect("a name")
     };
     let opt_out = || json!({ "getvpn.dev/inject": "disabled" });
     let pods = vec![
@@ -104,10 +93,7 @@ async fn agent_removes_only_the_members_of_pods_that_opted_out() {
     ];
     server.remove(&format!("{CORE_API_PATH}/pods/force-deleted"));
     put("replaced", opt_out());
-    let running = json!(RunningPods {
-        pods: pods.clone(),
-        ..RunningPods::default()
-    });
+    let running = json!(RunningPods { pods: pods.clone(), ..RunningPods::default() });
     let (_, changes) = post(&server, "agent", CHANGES, running).await;
     let changes: Changes = serde_json::from_value(changes).expect("changes");
     assert_eq!(changes.leave, pods[..2]);

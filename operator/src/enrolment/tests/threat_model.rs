@@ -48,11 +48,7 @@ pub(super) fn set_up_cluster() -> (FakeApiServer, String) {
     let web = json!({ "groupRef": { "name": "news" }, "podSelector": { "matchLabels": { "app": "web" } } });
     let web = resource("GroupMember", "web", web);
     put(format!("{GETVPN_API_PATH}/groupmembers/web"), web);
-    let mut edge = resource(
-        "GroupMember",
-        "edge",
-        json!({ "groupRef": { "name": "news" } }),
-    );
+    let mut edge = resource("GroupMember", "edge", json!({ "groupRef": { "name": "news" } }));
     edge["status"] = json!({ "conditions": [{
         "type": "Gateway", "status": "True", "reason": "Certified", "message": "",
         "lastTransitionTime": "2030-01-01T00:00:00Z",
@@ -98,10 +94,7 @@ pub(super) fn set_up_cluster() -> (FakeApiServer, String) {
                 },
             },
         } });
-        put(
-            format!("/apis/authentication.k8s.io/v1/tokenreviews/{token}"),
-            review,
-        );
+        put(format!("/apis/authentication.k8s.io/v1/tokenreviews/{token}"), review);
     }
     let node_pod = json!({
         "metadata": {
@@ -122,14 +115,9 @@ pub(super) fn set_up_cluster() -> (FakeApiServer, String) {
             "user": { "username": account, "extra": extra },
         } });
         let token = token(name, pod::TOKEN_AUDIENCE);
-        put(
-            format!("/apis/authentication.k8s.io/v1/tokenreviews/{token}"),
-            review,
-        );
+        put(format!("/apis/authentication.k8s.io/v1/tokenreviews/{token}"), review);
     }
-    let uid = node_pod["metadata"]["uid"]
-        .as_str()
-        .expect("the pod has a UID");
+    let uid = node_pod["metadata"]["uid"].as_str().expect("the pod has a UID");
     (server, format!("wan/placed/{uid}"))
 }
 
@@ -172,13 +160,7 @@ pub(super) async fn start_state(server: &FakeApiServer) -> (EnrolmentState, Join
     let arguments = Arguments::parse_from(arguments.split(' '));
     let (metrics, _) = Metrics::new(|_| {});
     let mut tasks = JoinSet::new();
-    let context = Context::start(
-        server.client(),
-        arguments,
-        Health::new(),
-        metrics,
-        &mut tasks,
-    );
+    let context = Context::start(server.client(), arguments, Health::new(), metrics, &mut tasks);
     tokio::time::timeout(Duration::from_secs(30), context.cache.wait_until_synced())
         .await
         .expect("listed");
@@ -255,9 +237,8 @@ async fn certificate_issuance_matches_threat_model() {
             http_request = http_request.header("authorization", format!("Bearer {token}"));
         }
         if name == "placed" {
-            http_request = http_request
-                .header(FOR_POD, &node_pod)
-                .header(POD_ADDRESSES, "10.0.0.8");
+            http_request =
+                http_request.header(FOR_POD, &node_pod).header(POD_ADDRESSES, "10.0.0.8");
         }
         let http_request = http_request.body(request_body(name)).expect("a request");
         let response = client.send(http_request).await.expect("a response");
@@ -270,15 +251,7 @@ async fn certificate_issuance_matches_threat_model() {
             status == StatusCode::OK || rejection_codes.contains(&status),
             "{caller}: {status}: {body_text}"
         );
-        assert_eq!(
-            status == StatusCode::OK,
-            is_allowed,
-            "{caller}: {body_text}"
-        );
-        assert_eq!(
-            body_text.contains("BEGIN CERTIFICATE"),
-            is_allowed,
-            "{caller}"
-        );
+        assert_eq!(status == StatusCode::OK, is_allowed, "{caller}: {body_text}");
+        assert_eq!(body_text.contains("BEGIN CERTIFICATE"), is_allowed, "{caller}");
     }
 }

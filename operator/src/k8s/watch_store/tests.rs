@@ -13,18 +13,12 @@ async fn initial_list_wakes_all_waiters() {
     let (start_sender, start_receiver) = oneshot::channel::<()>();
     let start_receiver = std::sync::Mutex::new(Some(start_receiver));
     let objects: WatchStore<ConfigMap> = spawn_reflectors(&[None], &mut tasks, |_, _, _| {
-        let start_receiver = start_receiver
-            .lock()
-            .expect("one thread")
-            .take()
-            .expect("one scope");
+        let start_receiver = start_receiver.lock().expect("one thread").take().expect("one scope");
         let list = stream::once(async move {
             let _ = start_receiver.await;
             Ok(Event::Init)
         });
-        list.chain(stream::iter([Ok(Event::InitDone)]))
-            .chain(stream::pending())
-            .boxed()
+        list.chain(stream::iter([Ok(Event::InitDone)])).chain(stream::pending()).boxed()
     });
     let waiters: Vec<_> = (0..3)
         .map(|_| {
@@ -92,10 +86,7 @@ async fn relist_finds_what_the_watch_has_missed() {
     objects.sync_state.wait_until_synced().await;
 
     let metadata = json!({ "namespace": "shop", "name": "settings" });
-    server.put(
-        "/api/v1/namespaces/shop/configmaps/settings",
-        json!({ "metadata": metadata }),
-    );
+    server.put("/api/v1/namespaces/shop/configmaps/settings", json!({ "metadata": metadata }));
     assert!(objects.get("shop", "settings").is_none());
     objects.relist().await;
     assert!(objects.get("shop", "settings").is_some());

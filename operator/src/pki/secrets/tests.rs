@@ -38,10 +38,7 @@ async fn reissues_certificates_only_when_issuing_ca_changes() {
             CaStore::new(client.clone(), ca_namespace),
             metrics.clone(),
         );
-        secrets
-            .reconcile_key_server_secrets(&inputs, true)
-            .await
-            .expect("Secrets");
+        secrets.reconcile_key_server_secrets(&inputs, true).await.expect("Secrets");
         assert_eq!(metrics.certificates.get(), issued, "{ca_namespace}");
     }
 }
@@ -58,18 +55,10 @@ async fn sealing_key_owner_follows_volume_retention() {
     );
     for (retention, owned) in [("Delete", true), ("Retain", false), ("Delete", true)] {
         let storage = json!({ "retention": retention });
-        let group = group(
-            "wan",
-            &json!({ "groupID": 1, "keyServers": { "storage": storage } }),
-        );
+        let group = group("wan", &json!({ "groupID": 1, "keyServers": { "storage": storage } }));
         let inputs = KeyServerInputs::new(&group, &[], &defaults()).expect("key servers");
-        secrets
-            .ensure_volume_encryption_key(&inputs)
-            .await
-            .expect("a sealing key");
-        let key = secrets
-            .read_secret("wan", &names::sealing_key_secret_name("wan"))
-            .await;
+        secrets.ensure_volume_encryption_key(&inputs).await.expect("a sealing key");
+        let key = secrets.read_secret("wan", &names::sealing_key_secret_name("wan")).await;
         let key = key.expect("the request succeeds").expect("a Secret");
         let owners = key.metadata.owner_references;
         assert_eq!(owners.is_some(), owned, "{retention}");
@@ -100,19 +89,11 @@ async fn issues_reader_certificate_only_when_key_servers_support_readers() {
         let subject = certificate.subject().to_string();
         Some(subject.rsplit(", ").collect::<Vec<_>>().join(","))
     };
-    secrets
-        .reconcile_key_server_secrets(&inputs, false)
-        .await
-        .expect("Secrets");
+    secrets.reconcile_key_server_secrets(&inputs, false).await.expect("Secrets");
     assert_eq!(subject("wan-reader"), None);
-    secrets
-        .reconcile_key_server_secrets(&inputs, true)
-        .await
-        .expect("Secrets");
-    let readers = IdentityPattern {
-        kind: IdentityKind::DistinguishedName,
-        value: READERS.to_owned(),
-    };
+    secrets.reconcile_key_server_secrets(&inputs, true).await.expect("Secrets");
+    let readers =
+        IdentityPattern { kind: IdentityKind::DistinguishedName, value: READERS.to_owned() };
     for (name, reads) in [("wan-reader", true), ("wan-admin", false)] {
         let subject = subject(name).expect("issued");
         let matches = readers.matches(IdentityKind::DistinguishedName, &subject);

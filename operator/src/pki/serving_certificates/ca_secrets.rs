@@ -42,10 +42,9 @@ pub(super) async fn load_or_create_cas(secrets: &Api<Secret>) -> anyhow::Result<
         Some(current) => current,
         None => {
             let (data, restricted) = match secrets.get_opt(NEXT_CA_SECRET).await? {
-                Some(next) => (
-                    next.data.clone().unwrap_or_default(),
-                    has_restricted_groups_annotation(&next),
-                ),
+                Some(next) => {
+                    (next.data.clone().unwrap_or_default(), has_restricted_groups_annotation(&next))
+                }
                 None => (generate_ca()?, true),
             };
             create_or_get_ca_secret(secrets, name, data, restricted).await?
@@ -77,14 +76,8 @@ pub(super) async fn load_or_create_cas(secrets: &Api<Secret>) -> anyhow::Result<
 fn generate_ca() -> anyhow::Result<SecretData> {
     let (certificate, key) = Ca::generate("getvpn operator", runtime::clock::since_epoch())?;
     Ok([
-        (
-            CA_CERTIFICATE_FIELD.to_owned(),
-            ByteString(certificate.into_bytes()),
-        ),
-        (
-            CA_PRIVATE_KEY_FIELD.to_owned(),
-            ByteString(key.as_bytes().to_vec()),
-        ),
+        (CA_CERTIFICATE_FIELD.to_owned(), ByteString(certificate.into_bytes())),
+        (CA_PRIVATE_KEY_FIELD.to_owned(), ByteString(key.as_bytes().to_vec())),
     ]
     .into())
 }
@@ -114,9 +107,7 @@ async fn create_or_get_ca_secret(
 }
 
 fn has_restricted_groups_annotation(secret: &Secret) -> bool {
-    secret
-        .annotations()
-        .contains_key(RESTRICTED_GROUPS_ANNOTATION)
+    secret.annotations().contains_key(RESTRICTED_GROUPS_ANNOTATION)
 }
 
 fn read_required_secret_field(secret: &Secret, entry: &str) -> anyhow::Result<Zeroizing<String>> {

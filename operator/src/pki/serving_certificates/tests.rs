@@ -33,14 +33,9 @@ fn generate_client_credentials() -> ClientCredentials {
     let issuer = Issuer::new(ca, key);
     let client_key = KeyPair::generate().expect("a key");
     let client = CertificateParams::new(vec!["kube-apiserver".to_owned()]).expect("a name");
-    let client = client
-        .signed_by(&client_key, &issuer)
-        .expect("a certificate");
+    let client = client.signed_by(&client_key, &issuer).expect("a certificate");
     let key = PrivateKeyDer::try_from(client_key.serialize_der()).expect("a key");
-    ClientCredentials {
-        ca_pem: certificate.pem(),
-        client: (client.der().clone(), key),
-    }
+    ClientCredentials { ca_pem: certificate.pem(), client: (client.der().clone(), key) }
 }
 
 /// Returns whether the webhook serves a request from a client that presents the given certificate.
@@ -86,10 +81,7 @@ async fn is_served(
     let read_result = stream.read_to_end(&mut response).await;
     serving.abort();
     let served = String::from_utf8_lossy(&response).contains("evaluated");
-    assert!(
-        served || write_result.is_err() || read_result.is_err(),
-        "{response:?}"
-    );
+    assert!(served || write_result.is_err() || read_result.is_err(), "{response:?}");
     served
 }
 

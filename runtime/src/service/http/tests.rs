@@ -27,13 +27,9 @@ async fn start_with_max_age(
         max_connection_age,
     };
     let (_, shutdown) = Shutdown::without_signal_handlers();
-    tokio::spawn(serve(
-        endpoint,
-        listener,
-        router,
-        shutdown,
-        |stream, peer| std::future::ready(Some((stream, HttpClientInfo::unauthenticated(peer)))),
-    ));
+    tokio::spawn(serve(endpoint, listener, router, shutdown, |stream, peer| {
+        std::future::ready(Some((stream, HttpClientInfo::unauthenticated(peer))))
+    }));
     address
 }
 
@@ -49,10 +45,7 @@ async fn send_get(stream: &mut TcpStream) -> String {
     let request = b"GET / HTTP/1.1\r\nhost: test\r\nconnection: close\r\n\r\n";
     stream.write_all(request).await.expect("sent");
     let mut response = String::new();
-    stream
-        .read_to_string(&mut response)
-        .await
-        .expect("a response");
+    stream.read_to_string(&mut response).await.expect("a response");
     response
 }
 
@@ -68,11 +61,7 @@ async fn evicts_from_host_with_most_idle_connections() {
     for _ in 0..3 {
         idle.push(connect(3, address).await);
     }
-    assert!(
-        send_get(&mut connect(4, address).await)
-            .await
-            .ends_with("ok")
-    );
+    assert!(send_get(&mut connect(4, address).await).await.ends_with("ok"));
     assert!(is_closed(&mut idle[0]).await);
     assert!(send_get(&mut other_host).await.ends_with("ok"));
     assert!(send_get(&mut idle[1]).await.ends_with("ok"));
@@ -109,10 +98,7 @@ async fn complete_request_is_served_when_all_slots_hold_partial_requests() {
         stream.write_all(part).await.expect("sent");
         // `100 Continue` confirms that the server has read the headers.
         let mut interim_response = [0; 25];
-        stream
-            .read_exact(&mut interim_response)
-            .await
-            .expect("an interim response");
+        stream.read_exact(&mut interim_response).await.expect("an interim response");
         assert_eq!(&interim_response, b"HTTP/1.1 100 Continue\r\n\r\n");
         stream.write_all(b"{").await.expect("sent");
         unfinished.push(stream);
@@ -123,14 +109,9 @@ async fn complete_request_is_served_when_all_slots_hold_partial_requests() {
         b"POST / HTTP/1.1\r\nhost: test\r\nconnection: close\r\ncontent-length: 4\r\n\r\ngood";
     good.write_all(request).await.expect("sent");
     let mut response = String::new();
-    good.read_to_string(&mut response)
-        .await
-        .expect("a response");
+    good.read_to_string(&mut response).await.expect("a response");
     assert!(response.ends_with("good"), "{response:?}");
-    assert!(
-        is_closed(&mut unfinished[0]).await,
-        "the oldest connection is evicted"
-    );
+    assert!(is_closed(&mut unfinished[0]).await, "the oldest connection is evicted");
 }
 
 #[tokio::test]

@@ -47,10 +47,7 @@ impl HttpClient for CollectorClient {
         // Log only the host, because the URL may contain credentials.
         let host = request.uri().host().unwrap_or_default().to_owned();
         let use_tls = request.uri().scheme_str() == Some("https");
-        let response = match self
-            .transport
-            .get_or_init(|| BlockingTransport::new(use_tls))
-        {
+        let response = match self.transport.get_or_init(|| BlockingTransport::new(use_tls)) {
             Ok(transport) => transport.send(request),
             Err(error) => Err(error.clone().into()),
         };
@@ -80,11 +77,7 @@ impl CollectorClient {
             now.saturating_duration_since(last_warning) >= FAILURE_LOG_INTERVAL
         }) {
             *last_warning = Some(now);
-            tracing::warn!(
-                host,
-                error,
-                "the collector does not accept traces; dropping them"
-            );
+            tracing::warn!(host, error, "the collector does not accept traces; dropping them");
         }
     }
 
@@ -125,18 +118,10 @@ impl BlockingTransport {
 
     fn send(&self, request: Request<Bytes>) -> Result<Response<Bytes>, HttpError> {
         let exchange = async {
-            let (head, body) = self
-                .client
-                .request(request.map(Full::new))
-                .await?
-                .into_parts();
-            let body = Limited::new(body, MAX_RESPONSE_BYTES)
-                .collect()
-                .await?
-                .to_bytes();
+            let (head, body) = self.client.request(request.map(Full::new)).await?.into_parts();
+            let body = Limited::new(body, MAX_RESPONSE_BYTES).collect().await?.to_bytes();
             Ok(Response::from_parts(head, body))
         };
-        self.executor
-            .block_on(async { tokio::time::timeout(REQUEST_TIMEOUT, exchange).await })?
+        self.executor.block_on(async { tokio::time::timeout(REQUEST_TIMEOUT, exchange).await })?
     }
 }

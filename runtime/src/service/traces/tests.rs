@@ -24,9 +24,7 @@ fn exports_span_with_children_timing_and_status() {
     let address = format!("{}/v1/traces", collector.address);
     let traces = LazyTraceExporter::new("keyserver", &address).expect("an address");
     let second = Duration::from_secs(1);
-    let started = clock::now()
-        .checked_sub(3 * second)
-        .expect("uptime exceeds three seconds");
+    let started = clock::now().checked_sub(3 * second).expect("uptime exceeds three seconds");
     traces.record("registration", started, |span| {
         span.set_attribute("getvpn.result", "refused");
         span.record_child_span("commit", started + second, started + 2 * second);
@@ -34,11 +32,7 @@ fn exports_span_with_children_timing_and_status() {
     });
     traces.flush_and_shut_down();
     let parent = collector.wait_for_span("registration", "refused");
-    assert!(
-        span_duration(&parent) >= 3 * second,
-        "{:?}",
-        span_duration(&parent)
-    );
+    assert!(span_duration(&parent) >= 3 * second, "{:?}", span_duration(&parent));
     assert_eq!(span_error(&parent), "timed_out");
     assert_eq!(span_attribute(&parent, "getvpn.result"), "refused");
     let children = collector.child_spans(&parent);
@@ -62,9 +56,7 @@ fn unresponsive_collector_blocks_neither_recording_nor_exit() {
     // Each batch has its own connection. Had either call waited for the collector, every batch
     // would have been attempted. Keep the connections open, so that no further attempt starts.
     let mut attempts = vec![listener.accept().expect("the exporter connected")];
-    listener
-        .set_nonblocking(true)
-        .expect("non-blocking mode is set");
+    listener.set_nonblocking(true).expect("non-blocking mode is set");
     attempts.extend(std::iter::from_fn(|| listener.accept().ok()));
     assert!(attempts.len() < PENDING_BATCHES, "{attempts:?}");
 }
@@ -75,9 +67,7 @@ fn no_thread_or_connection_without_spans() {
     let traces = LazyTraceExporter::new("gm-sidecar", &address).expect("an address");
     assert!(LazyLock::get(&traces.pipeline).is_none(), "no thread");
     traces.flush_and_shut_down();
-    listener
-        .set_nonblocking(true)
-        .expect("non-blocking mode is set");
+    listener.set_nonblocking(true).expect("non-blocking mode is set");
     let error = listener.accept().expect_err("no connection is made");
     assert_eq!(error.kind(), ErrorKind::WouldBlock);
 }
@@ -85,9 +75,7 @@ fn no_thread_or_connection_without_spans() {
 #[test]
 fn rejects_invalid_url_without_leaking_it() {
     for address in ["collector:4317/v1/traces", "name:password@collector", ""] {
-        let error = LazyTraceExporter::new("operator", address)
-            .err()
-            .expect("no URL");
+        let error = LazyTraceExporter::new("operator", address).err().expect("no URL");
         assert!(error.contains("use a URL such as `http://"), "{error}");
         assert!(!error.contains("password"), "{error}");
     }

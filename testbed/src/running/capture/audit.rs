@@ -143,11 +143,7 @@ impl TrafficAuditor {
 
     /// Returns the report so far. `capture_dropped` is the number of packets that the capture lost.
     pub fn build_report(&self, capture_dropped: u64) -> AuditReport {
-        AuditReport {
-            spis: self.seen.len(),
-            capture_dropped,
-            ..self.report.clone()
-        }
+        AuditReport { spis: self.seen.len(), capture_dropped, ..self.report.clone() }
     }
 }
 

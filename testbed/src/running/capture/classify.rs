@@ -86,27 +86,18 @@ impl PacketClassifier {
             let member = lab.node(host.behind.first()?).ok()?;
             Some(sender(host, member))
         });
-        let senders = lab
-            .members()
-            .map(|node| sender(node, node))
-            .chain(hosts)
-            .collect();
+        let senders = lab.members().map(|node| sender(node, node)).chain(hosts).collect();
         Self { senders }
     }
 
     #[cfg(test)]
     pub(super) fn empty() -> Self {
-        Self {
-            senders: Vec::new(),
-        }
+        Self { senders: Vec::new() }
     }
 
     pub fn classify<'a>(&self, packet: &Packet<'a>) -> PacketKind<'a> {
         if packet.protocol == protocol::ESP {
-            return PacketKind::Esp {
-                in_udp: false,
-                packet: packet.payload,
-            };
+            return PacketKind::Esp { in_udp: false, packet: packet.payload };
         }
         if let (Some((source, destination)), Some(payload)) = (packet.ports(), packet.udp_payload())
         {
@@ -117,28 +108,18 @@ impl PacketClassifier {
             if either(NAT_TRAVERSAL_PORT) {
                 return match payload {
                     [0, 0, 0, 0, ..] | [0xff] => PacketKind::Ike,
-                    _ => PacketKind::Esp {
-                        in_udp: true,
-                        packet: payload,
-                    },
+                    _ => PacketKind::Esp { in_udp: true, packet: payload },
                 };
             }
         }
-        if self.requires_encryption(packet) {
-            PacketKind::PlaintextLeak
-        } else {
-            PacketKind::Other
-        }
+        if self.requires_encryption(packet) { PacketKind::PlaintextLeak } else { PacketKind::Other }
     }
 
     fn requires_encryption(&self, packet: &Packet<'_>) -> bool {
         if is_link_local(packet) {
             return false;
         }
-        let sender = self
-            .senders
-            .iter()
-            .find(|sender| sender.addresses.contains(&packet.source));
+        let sender = self.senders.iter().find(|sender| sender.addresses.contains(&packet.source));
         let flow = Flow {
             source: packet.source,
             destination: packet.destination,
@@ -211,10 +192,7 @@ mod tests {
     #[test]
     fn classifies_each_packet_kind() {
         let cases = [
-            (
-                udp(4500, 4500, &[1, 2, 3, 4, 0, 0, 0, 1]),
-                "esp in_udp=true",
-            ),
+            (udp(4500, 4500, &[1, 2, 3, 4, 0, 0, 0, 1]), "esp in_udp=true"),
             (udp(4500, 4500, &[0, 0, 0, 0, 9]), "ike"),
             (udp(4500, 4500, &[0xff]), "ike"),
             (udp(848, 848, b"x"), "ike"),
@@ -224,10 +202,7 @@ mod tests {
         for (datagram, expected) in cases {
             assert_eq!(kind_of(&ipv4(1, 3, protocol::UDP, &datagram)), expected);
         }
-        assert_eq!(
-            kind_of(&ipv4(1, 3, protocol::ESP, &[0; 40])),
-            "esp in_udp=false"
-        );
+        assert_eq!(kind_of(&ipv4(1, 3, protocol::ESP, &[0; 40])), "esp in_udp=false");
         assert_eq!(kind_of(&ipv4(1, 3, protocol::ICMP, &[8, 0])), "clear");
     }
 

@@ -83,8 +83,7 @@ mod tests {
     fn every_block_is_padded_and_carries_its_length_at_both_ends() {
         let mut out = Vec::new();
         let mut file = PcapngWriter::new(&mut out, &["m-1".to_owned()]).expect("memory");
-        file.write_packet(0, Duration::from_nanos(5), b"12345")
-            .expect("memory");
+        file.write_packet(0, Duration::from_nanos(5), b"12345").expect("memory");
         file.finish().expect("memory");
         let (mut rest, mut kinds) = (out.as_slice(), Vec::new());
         while !rest.is_empty() {

@@ -51,12 +51,7 @@ impl<'a> Packet<'a> {
                     let later_fragment = header.fragments_offset().value() != 0;
                     let start = header.slice().len();
                     let authentication = ip.extensions().auth.map_or(0, |it| it.slice().len());
-                    (
-                        header.protocol(),
-                        later_fragment,
-                        start,
-                        start + authentication,
-                    )
+                    (header.protocol(), later_fragment, start, start + authentication)
                 }
                 (EtherType::IPV6, LaxIpSlice::Ipv6(ip)) => {
                     let (protocol, later_fragment, start) = skip_extension_headers(ip)?;

@@ -67,9 +67,7 @@ impl<J: Send + 'static> LiveCapture<J> {
                 let _ = ready.send(Arc::clone(&socket));
                 run_capture_loop(&socket, &stopped, state, on_frame)
             })
-            .map_err(LabError::wrap_syscall_error(
-                "start the packet capture thread",
-            ))?;
+            .map_err(LabError::wrap_syscall_error("start the packet capture thread"))?;
         let Ok(socket) = started.recv() else {
             return Err(join_capture_thread(thread).err().unwrap_or_else(|| {
                 LabError::Environment(
@@ -77,11 +75,7 @@ impl<J: Send + 'static> LiveCapture<J> {
                 )
             }));
         };
-        Ok(Self {
-            thread,
-            stop,
-            socket,
-        })
+        Ok(Self { thread, stop, socket })
     }
 
     /// Processes all queued packets, then stops the capture.
@@ -143,9 +137,7 @@ fn process_queued_packets<J>(
             // packet's GSO type. `ENETDOWN` means that an interface went down.
             Err(Errno::EINVAL | Errno::ENETDOWN | Errno::EINTR) => continue,
             Err(error) => {
-                return Err(LabError::wrap_syscall_error("read a captured packet")(
-                    error,
-                ));
+                return Err(LabError::wrap_syscall_error("read a captured packet")(error));
             }
         };
         let Some(from) = from.filter(|from| from.pkttype() != PACKET_OUTGOING) else {
@@ -156,11 +148,7 @@ fn process_queued_packets<J>(
         let mut result = Ok(());
         offload::split_udp_gso(captured, |bytes| {
             if result.is_ok() {
-                let frame = Frame {
-                    time,
-                    interface,
-                    bytes,
-                };
+                let frame = Frame { time, interface, bytes };
                 result = on_frame(state, &frame);
             }
         });

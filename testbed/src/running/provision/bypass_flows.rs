@@ -43,21 +43,12 @@ impl Provisioner<'_> {
                 source_ports: ports_to_port_ranges(source_ports),
                 destination_ports: ports_to_port_ranges(destination_ports),
             };
-            [
-                flow("answers", &[RAFT_PORT, ADMIN_PORT], &[]),
-                flow("asks", &[], &[RAFT_PORT]),
-            ]
+            [flow("answers", &[RAFT_PORT, ADMIN_PORT], &[]), flow("asks", &[], &[RAFT_PORT])]
         });
-        expand_all_presets(resource, &environment)
-            .into_iter()
-            .chain(key_server_flows)
-            .collect()
+        expand_all_presets(resource, &environment).into_iter().chain(key_server_flows).collect()
     }
 }
 
 fn ports_to_port_ranges(ports: &[u16]) -> Vec<PortRange> {
-    ports
-        .iter()
-        .map(|port| PortRange(port.to_string()))
-        .collect()
+    ports.iter().map(|port| PortRange(port.to_string())).collect()
 }

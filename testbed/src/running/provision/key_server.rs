@@ -31,10 +31,8 @@ impl Provisioner<'_> {
         let sealing_key = hex::encode(runtime::entropy::bytes::<32>());
         write_owner_only_file(&directory.join("sealing.key"), sealing_key.as_bytes())?;
         let ipv4 = IpAddr::V4(node.addresses.ipv4);
-        let subject = Subject::in_lab(
-            &node.name,
-            &[&node.name, &identity.host_name, &ipv4.to_string()],
-        );
+        let subject =
+            Subject::in_lab(&node.name, &[&node.name, &identity.host_name, &ipv4.to_string()]);
         self.tls_ca.write_credentials(&subject, &directory, "tls")?;
         let authentication =
             self.provision_ike_authentication(cluster, node, &identity, &directory)?;

@@ -31,10 +31,8 @@ impl Rig {
     /// uses the old key.
     pub fn rekey_and_wait(&self, request: &RekeyRequest) -> Result<Duration> {
         let members = self.members();
-        let before = members
-            .iter()
-            .map(|node| self.active_spi(&node.name))
-            .collect::<Result<Vec<_>>>()?;
+        let before =
+            members.iter().map(|node| self.active_spi(&node.name)).collect::<Result<Vec<_>>>()?;
         let start = Instant::now();
         self.rekey(request)?;
         let accepted = start.elapsed();
@@ -54,9 +52,7 @@ impl Rig {
     /// succeeded. Fails on timeout with the key servers' last error.
     pub fn evict(&self, member: &str) -> Result<()> {
         let (admin, group) = (LabAdminClient::new(&self.lab.name)?, self.group());
-        let request = EvictRequest {
-            member: self.lab.node(member)?.identity.clone(),
-        };
+        let request = EvictRequest { member: self.lab.node(member)?.identity.clone() };
         let mut requested = false;
         Self::wait_for("the eviction to be committed", WAIT_TIMEOUT, || {
             let rows = self.member_rows()?;

@@ -16,16 +16,12 @@ impl Rig {
 
     pub fn send_signal(&self, node: &str, signal: Signal) -> Result<()> {
         let process = self.lab.node(node)?.process;
-        Ok(process
-            .context("the node has no running process")?
-            .send_signal(signal)?)
+        Ok(process.context("the node has no running process")?.send_signal(signal)?)
     }
 
     /// Kills every key server.
     pub fn kill_key_servers(&self) -> Result<()> {
-        self.lab
-            .key_servers()
-            .try_for_each(|node| self.kill(&node.name))
+        self.lab.key_servers().try_for_each(|node| self.kill(&node.name))
     }
 
     /// Restarts a killed node without waiting for it to become ready.

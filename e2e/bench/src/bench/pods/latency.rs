@@ -33,20 +33,12 @@ impl Connection {
     }
 
     fn request(&mut self) -> Result<()> {
-        self.0
-            .get_mut()
-            .write_all(b"GET / HTTP/1.1\r\nHost: server\r\n\r\n")?;
+        self.0.get_mut().write_all(b"GET / HTTP/1.1\r\nHost: server\r\n\r\n")?;
         let mut head = String::new();
         while !head.ends_with("\r\n\r\n") {
-            ensure!(
-                self.0.read_line(&mut head)? > 0,
-                "the server closed the connection"
-            );
+            ensure!(self.0.read_line(&mut head)? > 0, "the server closed the connection");
         }
-        ensure!(
-            head.starts_with("HTTP/1.1 200"),
-            "the request failed: {head}"
-        );
+        ensure!(head.starts_with("HTTP/1.1 200"), "the request failed: {head}");
         Ok(self.0.read_exact(&mut [0; BODY_LEN])?)
     }
 
@@ -70,9 +62,7 @@ pub(super) fn measure_first_request(pod: &PodNetns, host: &str) -> Result<Durati
 }
 
 pub(super) fn connect_all(pod: &PodNetns, host: &str) -> Result<Vec<Connection>> {
-    run_in(&pod.name, || {
-        Ok((0..CONNECTIONS).map(|_| Connection::open(host)).collect())
-    })?
+    run_in(&pod.name, || Ok((0..CONNECTIONS).map(|_| Connection::open(host)).collect()))?
 }
 
 /// Returns the result of `work`, and the 99th percentile of the requests during it.
@@ -90,11 +80,7 @@ pub(super) fn measure_tail_during<T>(
         is_done.store(true, Ordering::Relaxed);
         let mut times = Vec::new();
         for client in clients {
-            times.extend(
-                client
-                    .join()
-                    .unwrap_or_else(|panic| std::panic::resume_unwind(panic))?,
-            );
+            times.extend(client.join().unwrap_or_else(|panic| std::panic::resume_unwind(panic))?);
         }
         let tail = Latencies::new(times).percentile(990);
         Ok((result?, tail.context("no request finished")?))

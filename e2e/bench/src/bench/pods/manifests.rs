@@ -63,10 +63,7 @@ pub(super) fn pair(path: PodPath, role: Role, service: &str) -> [String; 2] {
         server.push(proxy_container(cpu, "0.0.0.0", false));
         client.push(proxy_container(cpu, service, true));
     }
-    [
-        pod(&role.server(), NODES[1], &server),
-        pod(&role.client(), NODES[0], &client),
-    ]
+    [pod(&role.server(), NODES[1], &server), pod(&role.client(), NODES[0], &client)]
 }
 
 pub(super) fn busy_pod(name: &str, node: &str) -> String {
@@ -109,11 +106,7 @@ fn container(name: &str, cpu: &str, command: &[&str]) -> Value {
 }
 
 fn script_container(cpu: &str, arguments: &[&str]) -> Value {
-    container(
-        "main",
-        cpu,
-        &[&["sh", "-c", SCRIPT, "sh"], arguments].concat(),
-    )
+    container("main", cpu, &[&["sh", "-c", SCRIPT, "sh"], arguments].concat())
 }
 
 fn proxy_container(cpu: &str, server: &str, is_client: bool) -> Value {
@@ -124,11 +117,7 @@ fn proxy_container(cpu: &str, server: &str, is_client: bool) -> Value {
         pooled_port: None,
     };
     let script = r#"echo "$0" >/tmp/proxy.cfg; exec haproxy -db -f /tmp/proxy.cfg"#;
-    let mut container = container(
-        "proxy",
-        cpu,
-        &["sh", "-c", script, &config.render(is_client)],
-    );
+    let mut container = container("proxy", cpu, &["sh", "-c", script, &config.render(is_client)]);
     container["env"] = json!([{ "name": "OPENSSL_CONF", "value": "/files/openssl.cnf" }]);
     container["volumeMounts"] = json!([{ "name": PROXY_FILES, "mountPath": "/files" }]);
     container

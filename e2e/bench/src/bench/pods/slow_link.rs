@@ -42,14 +42,10 @@ impl<'a> SlowLink<'a> {
             .stderr(Stdio::null())
             .spawn()
             .context("cannot start wirefilter")?;
-        let link = Self {
-            cluster,
-            wirefilter,
-        };
+        let link = Self { cluster, wirefilter };
         let far_node = e2e_cluster::netns::name_for(&cluster.paths, NODES[1]);
         Cluster::wait_for("wirefilter to create its devices", TIMEOUT, || {
-            link.run(0, &format!("ip link set {} netns {far_node}", DEVICES[1]))
-                .map(Some)
+            link.run(0, &format!("ip link set {} netns {far_node}", DEVICES[1])).map(Some)
         })?;
         for (node, (device, address)) in DEVICES.into_iter().zip(ADDRESSES).enumerate() {
             link.run(node, &format!("ip address add {address}/30 dev {device}"))?;
@@ -61,10 +57,7 @@ impl<'a> SlowLink<'a> {
 
     /// Sends the other node's packets for `pod` over the link. `node` is the index of the pod's node.
     pub(super) fn add_route(&self, pod: IpAddr, node: usize) -> Result<()> {
-        self.run(
-            1 - node,
-            &format!("ip route add {pod} via {}", ADDRESSES[node]),
-        )
+        self.run(1 - node, &format!("ip route add {pod} via {}", ADDRESSES[node]))
     }
 
     fn run(&self, node: usize, line: &str) -> Result<()> {

@@ -56,9 +56,7 @@ impl Agents {
                 pod: pod.name.uid.clone(),
                 flows: flows.remove(&pod.address).unwrap_or_default(),
             };
-            self.0[pod.node]
-                .0
-                .try_send(encode(&Request::Traffic(counts)))?;
+            self.0[pod.node].0.try_send(encode(&Request::Traffic(counts)))?;
             std::thread::sleep(TrafficCounts::INTERVAL / population.pods.len() as u32);
         }
         Ok(())
@@ -91,40 +89,23 @@ fn join_request(pod: &SimulatedPod, confirmed: bool) -> Request {
 /// Starts the agents in the network namespace of a real node. Returns once their members have
 /// started and reached a steady state.
 pub(super) fn start(cluster: &Cluster, population: &SimulatedCluster) -> Result<Agents> {
-    let files = cluster.json(&[
-        "-n",
-        OPERATOR_NAMESPACE,
-        "configmap",
-        crds::pod::ENROLMENT_CONFIG_MAP,
-    ])?;
-    let executor = tokio::runtime::Builder::new_current_thread()
-        .enable_all()
-        .build()?;
+    let files =
+        cluster.json(&["-n", OPERATOR_NAMESPACE, "configmap", crds::pod::ENROLMENT_CONFIG_MAP])?;
+    let executor = tokio::runtime::Builder::new_current_thread().enable_all().build()?;
     let (mut agents, mut tasks) = (Vec::new(), JoinSet::new());
     for (node, token) in population.tokens.iter().enumerate() {
         let directory = tempfile::tempdir()?;
         std::fs::write(directory.path().join(crds::pod::TOKEN_FILE), token)?;
-        for (name, text) in files["data"]
-            .as_object()
-            .context("the enrolment ConfigMap has no data")?
+        for (name, text) in
+            files["data"].as_object().context("the enrolment ConfigMap has no data")?
         {
-            std::fs::write(
-                directory.path().join(name),
-                text.as_str().unwrap_or_default(),
-            )?;
+            std::fs::write(directory.path().join(name), text.as_str().unwrap_or_default())?;
         }
-        let (operator, (sender, outgoing)) = (
-            OperatorClient::for_agent(directory.path()),
-            json_lines::channel(),
-        );
+        let (operator, (sender, outgoing)) =
+            (OperatorClient::for_agent(directory.path()), json_lines::channel());
         let (mut running, mut watches) = (RunningPods::default(), HashMap::new());
         let _entered = executor.enter();
-        for (index, pod) in population
-            .pods
-            .iter()
-            .enumerate()
-            .filter(|(_, it)| it.node == node)
-        {
+        for (index, pod) in population.pods.iter().enumerate().filter(|(_, it)| it.node == node) {
             sender.try_send(encode(&join_request(pod, true)))?;
             running.pods.push(pod.name.clone());
             let delay = REPORT_INTERVAL.mul_f64(index as f64 / population.pods.len() as f64);
@@ -156,9 +137,7 @@ async fn follow_feed(
     outgoing: SendQueueReceiver,
     watches: HashMap<String, ConfigurationWatch>,
 ) -> Result<()> {
-    let stream = operator
-        .subscribe(&format!("{OPERATOR_NAMESPACE}/cluster"), false)
-        .await?;
+    let stream = operator.subscribe(&format!("{OPERATOR_NAMESPACE}/cluster"), false).await?;
     let respond = |response| {
         let request = match response {
             Response::Admitted { .. } => return Ok(()),
@@ -205,10 +184,7 @@ async fn run_member(sender: Sender, watch: ConfigurationWatch, delay: Duration) 
 
 async fn poll_node(operator: OperatorClient, running: RunningPods) -> Result<()> {
     loop {
-        if let Err(error) = operator
-            .post::<Changes>(CHANGES, &running, REPORT_INTERVAL)
-            .await
-        {
+        if let Err(error) = operator.post::<Changes>(CHANGES, &running, REPORT_INTERVAL).await {
             eprintln!("{error}; retrying");
             tokio::time::sleep(Duration::from_secs(2)).await;
         }
@@ -222,10 +198,7 @@ fn first_watch(pod: &SimulatedPod) -> ConfigurationWatch {
         report: MemberReport {
             version: runtime::version::number().to_owned(),
             enforces_network_policies: true,
-            groups: vec![GroupReport {
-                registered: true,
-                ..GroupReport::default()
-            }],
+            groups: vec![GroupReport { registered: true, ..GroupReport::default() }],
             ..MemberReport::default()
         },
         ..ConfigurationWatch::default()

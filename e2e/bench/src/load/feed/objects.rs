@@ -53,9 +53,7 @@ impl SimulatedCluster {
         let indexes = [own + 1, own / 7]
             .into_iter()
             .flat_map(|it| it * PODS_PER_SERVICE..(it + 1) * PODS_PER_SERVICE);
-        indexes
-            .map(|it| Ipv4Addr::from_bits(first + it % count))
-            .collect()
+        indexes.map(|it| Ipv4Addr::from_bits(first + it % count)).collect()
     }
 
     pub(super) fn pod(&self, number: u32) -> &SimulatedPod {
@@ -67,24 +65,17 @@ impl SimulatedPod {
     /// Changes the pod's phase and its endpoint, as the kubelet and the EndpointSlice controller
     /// would.
     pub(super) async fn set_running(&self, client: &Client, running: bool) -> Result<()> {
-        let PodName {
-            namespace, name, ..
-        } = &self.name;
+        let PodName { namespace, name, .. } = &self.name;
         let phase = if running { "Running" } else { "Succeeded" };
         set_status(client, namespace, name, json!({ "phase": phase })).await?;
-        let (service, index) = (
-            self.number / PODS_PER_SERVICE,
-            self.number % PODS_PER_SERVICE,
-        );
+        let (service, index) = (self.number / PODS_PER_SERVICE, self.number % PODS_PER_SERVICE);
         let patch = json!([{ "op": "replace", "path": format!("/endpoints/{index}/conditions/ready"), "value": running }]);
         let mut request = endpoint_slice_api(namespace).patch(
             &format!("app-{service}"),
             &PatchParams::default(),
             &Patch::Merge(patch),
         )?;
-        request
-            .headers_mut()
-            .insert("content-type", "application/json-patch+json".parse()?);
+        request.headers_mut().insert("content-type", "application/json-patch+json".parse()?);
         client.request_text(request).await?;
         Ok(())
     }
@@ -95,9 +86,7 @@ fn core_api(namespace: &str, resource: &str) -> Request {
 }
 
 fn endpoint_slice_api(namespace: &str) -> Request {
-    Request::new(format!(
-        "/apis/discovery.k8s.io/v1/namespaces/{namespace}/endpointslices"
-    ))
+    Request::new(format!("/apis/discovery.k8s.io/v1/namespaces/{namespace}/endpointslices"))
 }
 
 /// Retries `attempt` until it succeeds or times out, giving the controllers and the operator time
@@ -116,14 +105,9 @@ async fn retry<T>(attempt: impl AsyncFn() -> Result<T>) -> Result<T> {
 
 /// Creates an object unless it exists, and returns it.
 async fn create(client: &Client, collection: Request, object: Value) -> Result<Value> {
-    let name = object["metadata"]["name"]
-        .as_str()
-        .context("object has no metadata.name")?;
+    let name = object["metadata"]["name"].as_str().context("object has no metadata.name")?;
     retry(async || {
-        if let Ok(existing) = client
-            .request(collection.get(name, &Default::default())?)
-            .await
-        {
+        if let Ok(existing) = client.request(collection.get(name, &Default::default())?).await {
             return Ok(existing);
         }
         Ok(client
@@ -162,9 +146,8 @@ async fn create_node(client: &Client, number: u32) -> Result<String> {
     create(client, Request::new("/api/v1/nodes"), node).await?;
     let on_node = ListParams::default().fields(&format!("spec.nodeName={name}"));
     let agent = retry(async || {
-        let pods: Value = client
-            .request(core_api(OPERATOR_NAMESPACE, "pods").list(&on_node)?)
-            .await?;
+        let pods: Value =
+            client.request(core_api(OPERATOR_NAMESPACE, "pods").list(&on_node)?).await?;
         Ok(pods["items"][0]["metadata"]["name"]
             .as_str()
             .context("the node has no agent")?
@@ -216,29 +199,12 @@ async fn fill_namespace(client: &Client, index: u32, nodes: u32) -> Result<Vec<S
             Ipv4Addr::new(198, 18, 0, 1).to_bits() + index * PODS_PER_NAMESPACE + number,
         );
         if object["status"]["phase"] != "Running" {
-            set_status(
-                client,
-                &namespace,
-                &name,
-                json!({ "phase": "Running", "podIP": address }),
-            )
-            .await?;
+            set_status(client, &namespace, &name, json!({ "phase": "Running", "podIP": address }))
+                .await?;
         }
-        let uid = object["metadata"]["uid"]
-            .as_str()
-            .context("pod has no UID")?
-            .to_owned();
-        let name = PodName {
-            namespace: namespace.clone(),
-            name,
-            uid,
-        };
-        pods.push(SimulatedPod {
-            name,
-            address,
-            node: node as usize,
-            number,
-        });
+        let uid = object["metadata"]["uid"].as_str().context("pod has no UID")?.to_owned();
+        let name = PodName { namespace: namespace.clone(), name, uid };
+        pods.push(SimulatedPod { name, address, node: node as usize, number });
     }
     for (service, pods) in pods.chunks(PODS_PER_SERVICE as usize).enumerate() {
         let name = format!("app-{service}");
@@ -249,10 +215,8 @@ async fn fill_namespace(client: &Client, index: u32, nodes: u32) -> Result<Vec<S
             "service.kubernetes.io/service-proxy-name": "none",
             "service.kubernetes.io/headless": "",
         });
-        let (metadata, ports) = (
-            json!({ "name": name, "labels": labels }),
-            json!([{ "port": 80 }]),
-        );
+        let (metadata, ports) =
+            (json!({ "name": name, "labels": labels }), json!([{ "port": 80 }]));
         create(
             client,
             core_api(&namespace, "services"),

@@ -23,28 +23,20 @@ pub(super) fn run(bin_dir: &Path, mut print_row: impl FnMut(&str)) -> Result<()>
         command.args(arguments).arg(&file).stdout(Stdio::null());
         let before = children_cpu_time()?;
         let status = command.stderr(Stdio::null()).status()?;
-        ensure!(
-            status.success(),
-            "`kubectl-getvpn {}`: {status}",
-            arguments.join(" ")
-        );
+        ensure!(status.success(), "`kubectl-getvpn {}`: {status}", arguments.join(" "));
         let cpu_time = children_cpu_time()? - before;
         Ok(format!("{:.2}", cpu_time.as_secs_f64()))
     };
     print_row("\n| command | processor time, s |\n|---|---|");
     for count in [10, 100, 1_000, 5_000] {
         let explain = ["explain", "10.1.1.1", "10.2.2.2", "-f"];
-        let cpu_time = cpu_time(
-            &(groups_manifest(1, 1) + &members_manifest("g-0", count)),
-            &explain,
-        )?;
+        let cpu_time =
+            cpu_time(&(groups_manifest(1, 1) + &members_manifest("g-0", count)), &explain)?;
         print_row(&format!("| `explain`, {count} objects | {cpu_time} |"));
     }
     for count in [20, 200, 2_000, 200_000] {
         let cpu_time = cpu_time(&access_list(count), &["import", "cisco-ios"])?;
-        print_row(&format!(
-            "| `import cisco-ios`, {count} lines | {cpu_time} |"
-        ));
+        print_row(&format!("| `import cisco-ios`, {count} lines | {cpu_time} |"));
     }
     Ok(())
 }
@@ -53,9 +45,7 @@ pub(super) fn run(bin_dir: &Path, mut print_row: impl FnMut(&str)) -> Result<()>
 fn children_cpu_time() -> Result<Duration> {
     let usage = getrusage(UsageWho::RUSAGE_CHILDREN)?;
     let used = usage.user_time() + usage.system_time();
-    Ok(Duration::from_micros(
-        used.num_microseconds().unsigned_abs(),
-    ))
+    Ok(Duration::from_micros(used.num_microseconds().unsigned_abs()))
 }
 
 /// Generates a Cisco IOS configuration with an ACL of `lines` entries.

@@ -130,8 +130,5 @@ fn unschedulable_pods(count: usize, label: &str) -> String {
 fn updated_group(number: usize) -> String {
     let all = group_manifest("wan", 1);
     let (group, _) = all.split_once("---\n").unwrap_or_default();
-    group.replace(
-        "spec:\n",
-        &format!("spec:\n  description: change {number}\n"),
-    ) + "---\n"
+    group.replace("spec:\n", &format!("spec:\n  description: change {number}\n")) + "---\n"
 }

@@ -77,12 +77,7 @@ impl<'a> Application<'a> {
         for group in [GROUP, &cidr_group] {
             web.wait_for_group_ready(group, TIMEOUT)?;
         }
-        Ok(Self {
-            cluster,
-            web,
-            api,
-            outside,
-        })
+        Ok(Self { cluster, web, api, outside })
     }
 
     /// Starts a capture that counts unencrypted packets from and to [`MEMBERS_PORT`].
@@ -175,13 +170,8 @@ impl<'a> TestPod<'a> {
     }
 
     pub(super) fn logs(&self) -> Result<String> {
-        let params = LogParams {
-            container: Some("main".to_owned()),
-            ..LogParams::default()
-        };
-        Ok(self
-            .namespace
-            .with_pods(async |pods| pods.logs(&self.name, &params).await)?)
+        let params = LogParams { container: Some("main".to_owned()), ..LogParams::default() };
+        Ok(self.namespace.with_pods(async |pods| pods.logs(&self.name, &params).await)?)
     }
 
     pub(super) fn send_to(&self, to: &TestPod<'_>, port: u16) -> Result<Traffic> {

@@ -34,13 +34,7 @@ struct Starts<'a> {
 
 impl<'a> Starts<'a> {
     fn new(application: &'a Application<'a>, kind: PodKind, peer: &'a TestPod<'a>) -> Self {
-        Self {
-            application,
-            kind,
-            peer,
-            seconds: Vec::new(),
-            lost: 0,
-        }
+        Self { application, kind, peer, seconds: Vec::new(), lost: 0 }
     }
 
     /// Starts a pod that sends to the peer at once. The peer sends to it as soon as it is ready.
@@ -151,10 +145,7 @@ impl AddressPool {
         self.network.hosts().filter_map(|address| {
             let name = address.to_string();
             let mut file = tempfile::Builder::new();
-            let file = file
-                .prefix(&name)
-                .rand_bytes(0)
-                .tempfile_in(&self.directory);
+            let file = file.prefix(&name).rand_bytes(0).tempfile_in(&self.directory);
             Some(file.ok()?.into_temp_path())
         })
     }
@@ -182,10 +173,7 @@ pub(super) fn interrupt_operator(application: &Application<'_>) -> Result<()> {
     let mut outsiders = Starts::new(application, PodKind::Outsider, &peer);
     without_operator(application.cluster, || {
         let started = Instant::now();
-        let mut nodes = NODES
-            .iter()
-            .cycle()
-            .take_while(|_| started.elapsed() < OUTAGE);
+        let mut nodes = NODES.iter().cycle().take_while(|_| started.elapsed() < OUTAGE);
         nodes.try_for_each(|node| outsiders.time_start(node))
     })?;
     println!("  outsiders without the operator: {outsiders}");
@@ -194,11 +182,7 @@ pub(super) fn interrupt_operator(application: &Application<'_>) -> Result<()> {
     let partitioned = with_operator_blocked(application.cluster, NODES[1], start_members)?;
     println!("  members while the peer's node cannot reach the operator: {partitioned}");
     let running = traffic.stop()?;
-    println!(
-        "  running members: {} of {} packets lost",
-        running.lost(),
-        running.sent
-    );
+    println!("  running members: {} of {} packets lost", running.lost(), running.sent);
     ensure_encrypted(capture)?;
     let lost = running.lost() + outsiders.lost + connected.lost + partitioned.lost;
     ensure!(lost == 0, "packets were lost");

@@ -54,9 +54,7 @@ fn measure(application: &Application<'_>, kind: PodKind) -> Result<()> {
     let address = SocketAddr::new(ip.as_str().context("no cluster IP")?.parse()?, 80);
     let send = |request: Request, count| -> Result<Vec<u8>> {
         let all = || (0..count).map(|_| request(address));
-        Ok(run_in(&client.netns.name, || {
-            Ok(all().collect::<io::Result<_>>())
-        })??)
+        Ok(run_in(&client.netns.name, || Ok(all().collect::<io::Result<_>>()))??)
     };
     Cluster::wait_for("all endpoints to respond", TIMEOUT, || {
         let responders = BTreeSet::from_iter(send(request_tcp, 40)?);
@@ -81,11 +79,7 @@ fn measure(application: &Application<'_>, kind: PodKind) -> Result<()> {
 fn serve(number: u8) -> io::Result<()> {
     let listener = TcpListener::bind(("0.0.0.0", PUBLIC_PORT))?;
     let socket = UdpSocket::bind(("0.0.0.0", PUBLIC_PORT))?;
-    std::thread::spawn(move || {
-        listener
-            .incoming()
-            .try_for_each(|it| it?.write_all(&[number]))
-    });
+    std::thread::spawn(move || listener.incoming().try_for_each(|it| it?.write_all(&[number])));
     std::thread::spawn(move || -> io::Result<()> {
         loop {
             socket.send_to(&[number], socket.recv_from(&mut [0])?.1)?;

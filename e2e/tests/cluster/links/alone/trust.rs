@@ -44,18 +44,12 @@ fn an_evicted_pod_of_the_guest_is_cut_off_in_both_sites() {
     let streams =
         [(0, 1), (1, 0)].map(|(from, to)| start_traffic(&servers[from], &servers[to], 7000));
     let (identity, started) = ("FQDN:stolen.shop.member.getvpn", Instant::now());
-    sites.run(&format!(
-        "--context west -n {OPERATOR_NAMESPACE} evict cluster {identity}"
-    ));
+    sites.run(&format!("--context west -n {OPERATOR_NAMESPACE} evict cluster {identity}"));
     for server in &servers {
         let request = || stolen.request_within(server.address, Duration::from_secs(2));
         let is_cut_off = || Ok(request().is_err().then_some(()));
         Cluster::wait_for("the eviction", TIMEOUT, is_cut_off).expect("cut off");
-        println!(
-            "{} refuses it after {:?}",
-            server.address,
-            started.elapsed()
-        );
+        println!("{} refuses it after {:?}", server.address, started.elapsed());
     }
     let evicted =
         format!("--context east -n {OPERATOR_NAMESPACE} members link-east-west --evicted");
@@ -63,9 +57,7 @@ fn an_evicted_pod_of_the_guest_is_cut_off_in_both_sites() {
     streams[0].wait_for_packets(100).expect("packets");
     assert_no_loss(streams);
 
-    sites.run(&format!(
-        "--context west -n {OPERATOR_NAMESPACE} admit cluster {identity}"
-    ));
+    sites.run(&format!("--context west -n {OPERATOR_NAMESPACE} admit cluster {identity}"));
     stolen.wait_until_it_reaches(servers[1].address);
     sites.west.kubectl(SHOP, "delete pod stolen");
 }
@@ -89,13 +81,8 @@ fn rules_of_the_other_site_neither_stop_encryption_nor_reach_inside() {
     east.patch(association, &json!({ "spec": { "rules": rules } }));
     let wait = format!("wait {association} --for=jsonpath={{.status.observedGeneration}}=2");
     east.kubectl(OPERATOR_NAMESPACE, &wait);
-    east.kubectl(
-        OPERATOR_NAMESPACE,
-        &format!("wait {association} --for=condition=Accepted"),
-    );
-    sites.run(&format!(
-        "--context east -n {OPERATOR_NAMESPACE} rekey link-east-west --replace"
-    ));
+    east.kubectl(OPERATOR_NAMESPACE, &format!("wait {association} --for=condition=Accepted"));
+    sites.run(&format!("--context east -n {OPERATOR_NAMESPACE} rekey link-east-west --replace"));
     let late = west.new_pod(SHOP, "late");
     let inside = ClusterCapture::start(&west.cluster, &[&west.node.name]).expect("a capture");
     inside.add_members([&client, &local, &late].map(|pod| pod.address.ip()));
@@ -116,11 +103,7 @@ fn names_and_endpoints_outside_the_other_site_are_refused() {
     sites.link();
     let (client, outsider) = (west.pod(SHOP, "client"), west.pod(OUTSIDE, "server"));
     let servers = sites.both().map(|site| site.pod(SHOP, "server"));
-    for (pod, name) in [
-        (&servers[0], "west"),
-        (&servers[1], "east"),
-        (&outsider, "foreign"),
-    ] {
+    for (pod, name) in [(&servers[0], "west"), (&servers[1], "east"), (&outsider, "foreign")] {
         serve_name(pod, name);
     }
     let service = west.share_service("All");
@@ -135,9 +118,7 @@ fn names_and_endpoints_outside_the_other_site_are_refused() {
     let mut shell = Command::new("sh");
     let ca =
         processes::run(shell.current_dir(&directory).args(["-ec", certificates])).expect("a CA");
-    let [own, theirs] = sites
-        .both()
-        .map(|site| site.group()["status"]["links"][0].take());
+    let [own, theirs] = sites.both().map(|site| site.group()["status"]["links"][0].take());
     let addresses = [&servers[1], &outsider].map(|pod| pod.address.ip());
     let state = json!({
         "networks": [east.network],
@@ -150,22 +131,14 @@ fn names_and_endpoints_outside_the_other_site_are_refused() {
         "endpoints": { "shop/echo:8081/TCP": addresses.map(|address| format!("{address}:8081")) },
     });
     let mut peer = west.cluster.command_on_machine(CONTROL_MACHINE, "python3");
-    peer.current_dir(&directory)
-        .stdin(Stdio::piped())
-        .stderr(Stdio::null());
+    peer.current_dir(&directory).stdin(Stdio::piped()).stderr(Stdio::null());
     let response = json!({ "revision": "1", "state": state }).to_string();
-    let mut peer = peer
-        .args(["-c", TEST_PEER, &response])
-        .spawn()
-        .expect("python3");
+    let mut peer = peer.args(["-c", TEST_PEER, &response]).spawn().expect("python3");
     let cut = sites.drop_packets(FEED);
     let mut link = own["link"].clone();
     link["addresses"] = json!(["10.100.0.1:10253"]);
     link["caBundle"] = json!(ca);
-    west.patch(
-        "getvpngroup/cluster",
-        &json!({ "spec": { "links": [link] } }),
-    );
+    west.patch("getvpngroup/cluster", &json!({ "spec": { "links": [link] } }));
 
     west.wait_for_link("has sent names or addresses that are not its own");
     let status = west.group()["status"]["links"][0].take();
@@ -174,10 +147,7 @@ fn names_and_endpoints_outside_the_other_site_are_refused() {
     }
     let is_shared = || Ok((count_served_by("east", &client, service, 20)? > 0).then_some(()));
     Cluster::wait_for("the peer's own endpoint", TIMEOUT, is_shared).expect("served");
-    assert_eq!(
-        count_served_by("foreign", &client, service, 200).expect("served"),
-        0
-    );
+    assert_eq!(count_served_by("foreign", &client, service, 200).expect("served"), 0);
     drop(cut);
     peer.wait().expect("its input has ended");
     sites.link();

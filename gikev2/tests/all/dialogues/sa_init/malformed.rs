@@ -26,10 +26,7 @@ fn unknown_payload_is_reported_if_critical_and_skipped_otherwise() {
         let reported = find_unencrypted_notify(response, NotifyType::UNSUPPORTED_CRITICAL_PAYLOAD)
             .map(|notify| notify.data);
         assert_eq!(reported, expected);
-        assert_eq!(
-            pair.server.ike_sa_counts().0,
-            usize::from(expected.is_none())
-        );
+        assert_eq!(pair.server.ike_sa_counts().0, usize::from(expected.is_none()));
     }
 }
 
@@ -41,17 +38,11 @@ fn malformed_sa_init_gets_invalid_syntax_and_creates_no_state() {
     let (header, payloads) = request;
     let source = SocketAddr::from(([203, 0, 113, 5], 848));
     let doubled: Vec<Payload> = payloads.iter().chain(&payloads[..1]).cloned().collect();
-    let without_nonce: Vec<Payload> = payloads
-        .iter()
-        .filter(|payload| !matches!(payload, Payload::Nonce(_)))
-        .cloned()
-        .collect();
+    let without_nonce: Vec<Payload> =
+        payloads.iter().filter(|payload| !matches!(payload, Payload::Nonce(_))).cloned().collect();
     for bad in [doubled, without_nonce] {
         let mut pair = Pair::new(member_config(), server_config());
-        pair.inject_to_server(
-            source,
-            &write_unencrypted(&header, &bad).expect("a message"),
-        );
+        pair.inject_to_server(source, &write_unencrypted(&header, &bad).expect("a message"));
         pair.drain_outputs();
         let response = response_to(&pair, source);
         assert!(find_unencrypted_notify(response, NotifyType::INVALID_SYNTAX).is_some());

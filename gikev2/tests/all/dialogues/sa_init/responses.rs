@@ -15,22 +15,16 @@ use crate::support::{Pair, member_config, server_config};
 /// Builds the header of a response to the member's first request.
 fn response_header(pair: &Pair) -> Header {
     let request = Message::parse(&pair.wire[0].payload).expect("a message");
-    Header {
-        flags: Flags::new(false, true),
-        ..request.header
-    }
+    Header { flags: Flags::new(false, true), ..request.header }
 }
 
 #[test]
 fn retries_with_requested_ke_method_and_full_offer() {
     let mut member = member_config();
-    member.proposals = [
-        KeyExchangeChoice::X25519,
-        KeyExchangeChoice::P256,
-        KeyExchangeChoice::P384,
-    ]
-    .map(IkeProposal::from_key_exchange)
-    .to_vec();
+    member.proposals =
+        [KeyExchangeChoice::X25519, KeyExchangeChoice::P256, KeyExchangeChoice::P384]
+            .map(IkeProposal::from_key_exchange)
+            .to_vec();
     let mut server = server_config();
     server.proposals = vec![IkeProposal::from_key_exchange(KeyExchangeChoice::P384)];
     let mut pair = Pair::new(member, server);
@@ -40,12 +34,8 @@ fn retries_with_requested_ke_method_and_full_offer() {
     let notify = find_unencrypted_notify(packets[1], NotifyType::INVALID_KE_PAYLOAD)
         .expect("INVALID_KE_PAYLOAD");
     assert_eq!(notify.data, [0, 20]);
-    let first = Message::parse(&packets[0].payload)
-        .expect("a message")
-        .unencrypted;
-    let second = Message::parse(&packets[2].payload)
-        .expect("a message")
-        .unencrypted;
+    let first = Message::parse(&packets[0].payload).expect("a message").unencrypted;
+    let second = Message::parse(&packets[2].payload).expect("a message").unencrypted;
     assert_eq!(first[0], second[0], "the SA payload is never narrowed");
 }
 
@@ -67,15 +57,10 @@ fn forged_error_does_not_abort_registration() {
     let mut pair = Pair::new(member_config(), server_config());
     pair.drain_outputs();
     let header = response_header(&pair);
-    for notify_type in [
-        NotifyType::NO_PROPOSAL_CHOSEN,
-        NotifyType::AUTHENTICATION_FAILED,
-    ] {
-        let forged = write_unencrypted(
-            &header,
-            &[Payload::Notify(Notify::without_data(notify_type))],
-        )
-        .expect("a message");
+    for notify_type in [NotifyType::NO_PROPOSAL_CHOSEN, NotifyType::AUTHENTICATION_FAILED] {
+        let forged =
+            write_unencrypted(&header, &[Payload::Notify(Notify::without_data(notify_type))])
+                .expect("a message");
         pair.inject_to_member(&forged);
     }
     pair.expect_registration();
@@ -88,13 +73,8 @@ fn ignores_response_with_proposal_not_offered() {
     // Capture the key server's response and modify it, for example by removing the key wrap
     // transform or duplicating a transform.
     pair.run_for(Duration::from_millis(6));
-    let genuine = pair
-        .wire
-        .iter()
-        .find(|packet| !packet.to_server)
-        .expect("a response")
-        .payload
-        .clone();
+    let genuine =
+        pair.wire.iter().find(|packet| !packet.to_server).expect("a response").payload.clone();
     let message = Message::parse(&genuine).expect("a message");
     let changes: [fn(&mut gikev2::wire::Proposal); 3] = [
         |selection| {
@@ -126,10 +106,7 @@ fn reports_no_proposal_chosen() {
     let mut server = server_config();
     server.proposals = vec![IkeProposal::from_key_exchange(KeyExchangeChoice::P384)];
     let mut pair = Pair::new(member, server);
-    assert!(matches!(
-        pair.run_until_event(),
-        Event::Failed(InitiatorError::NoProposalChosen)
-    ));
+    assert!(matches!(pair.run_until_event(), Event::Failed(InitiatorError::NoProposalChosen)));
     assert!(pair.rejections().contains(&&RejectReason::NoProposalChosen));
     assert_eq!(pair.server.ike_sa_counts(), (0, 0));
 }
@@ -140,22 +117,14 @@ fn fails_after_too_many_cookies() {
     pair.link.loss_percent = 100;
     for round in 1..=10u8 {
         pair.drain_outputs();
-        let request = Message::parse(&pair.wire[0].payload)
-            .expect("a message")
-            .header;
-        let header = Header {
-            flags: Flags::new(false, true),
-            ..request
-        };
+        let request = Message::parse(&pair.wire[0].payload).expect("a message").header;
+        let header = Header { flags: Flags::new(false, true), ..request };
         let cookie = Notify::new(NotifyType::COOKIE, &[round; 16]);
         pair.inject_to_member(
             &write_unencrypted(&header, &[Payload::Notify(cookie)]).expect("a message"),
         );
     }
-    assert!(matches!(
-        pair.run_until_event(),
-        Event::Failed(InitiatorError::TooManyRetries)
-    ));
+    assert!(matches!(pair.run_until_event(), Event::Failed(InitiatorError::TooManyRetries)));
 }
 
 #[test]
@@ -164,15 +133,9 @@ fn gives_up_on_unresponsive_key_server() {
     pair.link.loss_percent = 100;
     assert!(matches!(
         pair.run_until_event(),
-        Event::Failed(InitiatorError::NoResponse {
-            exchange: ExchangeType::IKE_SA_INIT
-        })
+        Event::Failed(InitiatorError::NoResponse { exchange: ExchangeType::IKE_SA_INIT })
     ));
     assert_eq!(pair.wire.len(), 8, "the request and seven retransmissions");
-    assert!(
-        pair.wire
-            .windows(2)
-            .all(|pair| pair[0].payload == pair[1].payload)
-    );
+    assert!(pair.wire.windows(2).all(|pair| pair[0].payload == pair[1].payload));
     assert!(pair.member.is_closed());
 }

@@ -20,11 +20,7 @@ fn requires_and_accepts_cookie_under_load() {
     let mut pair = Pair::new(member_config(), server);
     pair.expect_registration();
     let packets = sa_init_packets(&pair);
-    assert_eq!(
-        packets.len(),
-        4,
-        "request, cookie, request with cookie, response"
-    );
+    assert_eq!(packets.len(), 4, "request, cookie, request with cookie, response");
     assert!(find_unencrypted_notify(packets[1], NotifyType::COOKIE).is_some());
     assert!(packets[1].payload.len() < packets[0].payload.len());
     assert_eq!(
@@ -37,11 +33,7 @@ fn requires_and_accepts_cookie_under_load() {
         matches!(&retry.unencrypted[0], Payload::Notify(notify) if notify.notify_type == NotifyType::COOKIE)
     );
     let first = Message::parse(&packets[0].payload).expect("a message");
-    assert_eq!(
-        retry.unencrypted[1..],
-        first.unencrypted[..],
-        "the rest is identical"
-    );
+    assert_eq!(retry.unencrypted[1..], first.unencrypted[..], "the rest is identical");
 }
 
 #[test]
@@ -68,15 +60,9 @@ fn only_busy_source_is_asked_for_cookie() {
     }
     assert_eq!(pair.server.ike_sa_counts(), (3, 3));
     pair.expect_registration();
-    assert!(
-        pair.wire
-            .iter()
-            .filter(|packet| packet.remote == member_address())
-            .all(|packet| {
-                exchange(packet) != 34
-                    || find_unencrypted_notify(packet, NotifyType::COOKIE).is_none()
-            })
-    );
+    assert!(pair.wire.iter().filter(|packet| packet.remote == member_address()).all(|packet| {
+        exchange(packet) != 34 || find_unencrypted_notify(packet, NotifyType::COOKIE).is_none()
+    }));
 }
 
 #[test]
@@ -98,11 +84,7 @@ fn half_open_ike_sas_are_capped_and_expire() {
     }
     assert_eq!(pair.server.ike_sa_counts(), (40, 40));
     pair.drain_outputs();
-    assert!(
-        pair.rejections()
-            .iter()
-            .any(|reason| **reason == RejectReason::HalfOpenLimit)
-    );
+    assert!(pair.rejections().iter().any(|reason| **reason == RejectReason::HalfOpenLimit));
     pair.link.loss_percent = 100;
     pair.run_for(Duration::from_secs(31));
     assert_eq!(pair.server.ike_sa_counts(), (0, 0));
@@ -116,10 +98,8 @@ fn sa_init_response_is_no_longer_than_request() {
         let mut pair = Pair::new(member_config(), server);
         pair.expect_registration();
         let mut packets = pair.wire.iter().filter(|packet| exchange(packet) == 34);
-        let (request, response) = (
-            packets.next().expect("a request"),
-            packets.next().expect("a response"),
-        );
+        let (request, response) =
+            (packets.next().expect("a request"), packets.next().expect("a response"));
         assert!(response.payload.len() <= request.payload.len());
     }
 }
@@ -139,17 +119,9 @@ fn retransmitted_sa_init_gets_same_response_and_no_new_ike_sa() {
         }
         pair.run_for(Duration::from_millis(200));
     }
-    let responses: Vec<_> = pair
-        .wire
-        .iter()
-        .filter(|packet| packet.remote == source)
-        .collect();
+    let responses: Vec<_> = pair.wire.iter().filter(|packet| packet.remote == source).collect();
     assert_eq!(responses.len(), 4);
-    assert!(
-        responses
-            .iter()
-            .all(|response| response.payload == responses[0].payload)
-    );
+    assert!(responses.iter().all(|response| response.payload == responses[0].payload));
     assert_eq!(pair.server.ike_sa_counts().0, 1);
 }
 
@@ -171,22 +143,12 @@ fn rate_limits_responses_for_unknown_ike_sas() {
         pair.inject_to_server(source, &stray);
     }
     pair.drain_outputs();
-    let responses: Vec<_> = pair
-        .wire
-        .iter()
-        .filter(|packet| packet.remote == source)
-        .collect();
+    let responses: Vec<_> = pair.wire.iter().filter(|packet| packet.remote == source).collect();
     assert_eq!(responses.len(), 10);
     assert!(find_unencrypted_notify(responses[0], NotifyType::INVALID_IKE_SPI).is_some());
-    let echoed = Message::parse(&responses[0].payload)
-        .expect("a message")
-        .header;
+    let echoed = Message::parse(&responses[0].payload).expect("a message").header;
     assert_eq!(
-        (
-            echoed.initiator_spi,
-            echoed.responder_spi,
-            echoed.message_id
-        ),
+        (echoed.initiator_spi, echoed.responder_spi, echoed.message_id),
         (IkeSpi([1; 8]), IkeSpi([2; 8]), 9)
     );
 }

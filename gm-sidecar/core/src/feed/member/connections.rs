@@ -66,11 +66,7 @@ impl MemberFeed {
         old_peers: &SharedMap<IpAddr, Peer>,
     ) {
         let candidates: Vec<IpAddr> = match old_step == self.step {
-            true => old_peers
-                .diff(&self.peers)
-                .into_iter()
-                .map(|(address, ..)| *address)
-                .collect(),
+            true => old_peers.diff(&self.peers).into_iter().map(|(address, ..)| *address).collect(),
             false => old_peers.iter().map(|(address, _)| *address).collect(),
         };
         for address in candidates {
@@ -79,10 +75,7 @@ impl MemberFeed {
             // Only a migration step of the same member, or of this one, releases a flow.
             let is_released = matches!(
                 (before, after),
-                (
-                    Some(Peer::Member(_)),
-                    Some(Peer::Member(_) | Peer::Released)
-                )
+                (Some(Peer::Member(_)), Some(Peer::Member(_) | Peer::Released))
             );
             if protects(old_step, before) && !protects(self.step, after) && !is_released {
                 self.connections.vacated.insert(address);
@@ -91,12 +84,7 @@ impl MemberFeed {
     }
 
     pub(super) fn derive_protection(&mut self) {
-        let Connections {
-            vacated,
-            has_listing_failed,
-            unmoved,
-            ..
-        } = &self.connections;
+        let Connections { vacated, has_listing_failed, unmoved, .. } = &self.connections;
         let is_waiting =
             !vacated.is_empty() && !has_listing_failed && self.desired.step > InboundOnly;
         self.desired.step = match is_waiting {
@@ -149,9 +137,7 @@ impl MemberFeed {
                     && self.step_with(peer) <= Some(InboundOnly)
             });
             self.reset(left_over.map(|connection| connection.on_wire).collect());
-            self.connections
-                .vacated
-                .retain(|address| !vacated.contains(address));
+            self.connections.vacated.retain(|address| !vacated.contains(address));
         }
         self.derive_protection();
     }
@@ -180,18 +166,14 @@ impl MemberFeed {
     /// must move into the pod. The node cannot translate encrypted packets.
     pub fn plan_adoption(&self, open: &BTreeSet<SocketPair>) -> Adoption {
         let peers = || open.iter().map(|connection| connection.destination.ip());
-        let to_services = open
-            .iter()
-            .filter(|connection| self.tcp_endpoints(connection.destination).is_some());
+        let to_services =
+            open.iter().filter(|connection| self.tcp_endpoints(connection.destination).is_some());
         let to_services = Vec::from_iter(to_services.copied());
         let is_outside =
             |peer: &IpAddr| self.host_for(*peer).is_some() || self.link_step(*peer).is_some();
         let hosts = BTreeSet::from_iter(peers().filter(is_outside));
-        let has_member = peers().any(|peer| {
-            self.replicas
-                .values()
-                .any(|group| group.contains_member(peer))
-        });
+        let has_member =
+            peers().any(|peer| self.replicas.values().any(|group| group.contains_member(peer)));
         Adoption {
             is_needed: has_member || !hosts.is_empty() || !to_services.is_empty(),
             to_services,
@@ -208,15 +190,9 @@ impl MemberFeed {
                 let all = self
                     .tcp_endpoints(connection.destination)
                     .unwrap_or(std::slice::from_ref(&connection.destination));
-                let (encrypting, others): (BTreeSet<_>, _) = all
-                    .iter()
-                    .copied()
-                    .partition(|it| self.would_encrypt(&connection, it));
-                if others.is_empty() {
-                    encrypting
-                } else {
-                    others
-                }
+                let (encrypting, others): (BTreeSet<_>, _) =
+                    all.iter().copied().partition(|it| self.would_encrypt(&connection, it));
+                if others.is_empty() { encrypting } else { others }
             });
             self.connections.unmoved.insert(connection, endpoints);
         }
@@ -227,12 +203,7 @@ impl MemberFeed {
     /// plaintext, keepalives make the nodes create conntrack entries for the idle ones.
     pub(super) fn schedule_keepalives(&mut self) {
         let links = self.links.values().map(|link| &link.step);
-        if self
-            .steps
-            .values()
-            .chain(links)
-            .any(|step| *step == InboundOnly)
-        {
+        if self.steps.values().chain(links).any(|step| *step == InboundOnly) {
             self.connections.remaining_keepalive_rounds = KEEPALIVE_ROUNDS;
         }
     }

@@ -66,10 +66,7 @@ impl MemberFeed {
                 }
                 Stage::ForgetFlows => {
                     let reused = self.keys.reused_addresses();
-                    (
-                        Stage::Adopt,
-                        (!reused.is_empty()).then_some(Action::ForgetFlows(reused)),
-                    )
+                    (Stage::Adopt, (!reused.is_empty()).then_some(Action::ForgetFlows(reused)))
                 }
                 Stage::Adopt => {
                     self.keys.install(flush.keys);
@@ -80,16 +77,14 @@ impl MemberFeed {
                     }
                     (Stage::Keepalives, Some(Action::AdoptConnections))
                 }
-                Stage::Keepalives => (
-                    Stage::ApplyResets,
-                    self.poll_keepalives().then_some(Action::SendKeepalives),
-                ),
+                Stage::Keepalives => {
+                    (Stage::ApplyResets, self.poll_keepalives().then_some(Action::SendKeepalives))
+                }
                 Stage::ApplyResets => (Stage::FinishResets, Some(Action::AwaitKernel)),
                 Stage::FinishResets => {
                     // A pod that leaves may lose its rules before the next tick.
-                    let listing = self
-                        .poll_listing()
-                        .filter(|_| self.step == MigrationStep::InboundOnly);
+                    let listing =
+                        self.poll_listing().filter(|_| self.step == MigrationStep::InboundOnly);
                     (Stage::Report, listing.map(Action::ListConnections))
                 }
                 Stage::Report => (Stage::Done, Some(Action::Report)),

@@ -15,26 +15,17 @@ const PROBE_SAMPLE_LEN: usize = 32;
 impl MemberFeed {
     /// Returns nothing in a pod.
     pub(super) fn own_networks(&self) -> &[IpNet] {
-        let host = self
-            .settings
-            .as_ref()
-            .and_then(|settings| settings.host.as_ref());
+        let host = self.settings.as_ref().and_then(|settings| settings.host.as_ref());
         host.map_or(&[], |host| &host.addresses)
     }
 
     pub(super) fn derive_hosts(&mut self) {
-        let groups = self
-            .roster_groups
-            .iter()
-            .filter_map(|id| self.group_state(*id));
+        let groups = self.roster_groups.iter().filter_map(|id| self.group_state(*id));
         let others = (groups.flat_map(|state| &state.hosts))
             .filter(|(network, _)| !self.own_networks().contains(network));
         self.hosts = others.map(|(network, host)| (*network, *host)).collect();
 
-        let networks = self
-            .hosts
-            .iter()
-            .filter(|(network, _)| single_address(network).is_none());
+        let networks = self.hosts.iter().filter(|(network, _)| single_address(network).is_none());
         let with_step = networks.map(|(network, host)| match self.peers.get(host) {
             Some(Peer::Member(step)) => (*network, *step),
             _ => (*network, MigrationStep::Bidirectional),
@@ -45,9 +36,7 @@ impl MemberFeed {
 
     /// Returns the host that has `address`, or has it in a network behind it.
     pub(super) fn host_for(&self, address: IpAddr) -> Option<IpAddr> {
-        self.hosts
-            .iter()
-            .find_map(|(network, host)| network.contains(&address).then_some(*host))
+        self.hosts.iter().find_map(|(network, host)| network.contains(&address).then_some(*host))
     }
 
     /// Returns the address that stands for `address` on the roster.
@@ -66,8 +55,7 @@ impl MemberFeed {
             return Vec::new();
         }
         let pods = Vec::from_iter(self.peers.iter().map(|it| it.0).filter(|address| {
-            own.iter()
-                .any(|it| it.addr().is_ipv4() == address.is_ipv4())
+            own.iter().any(|it| it.addr().is_ipv4() == address.is_ipv4())
                 && own.iter().all(|it| !it.contains(address))
                 && self.host_for(*address).is_none()
         }));

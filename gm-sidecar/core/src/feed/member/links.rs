@@ -21,9 +21,7 @@ impl MemberFeed {
             (self.own_networks().iter()).all(|network| link.scope.is_local(network.addr()))
         };
         let links = (groups.flat_map(|state| &state.links)).filter(|(_, link)| takes_part(link));
-        let links = links
-            .map(|(name, link)| (name.clone(), link.clone()))
-            .collect();
+        let links = links.map(|(name, link)| (name.clone(), link.clone())).collect();
         let old_networks = Vec::from_iter(self.linked_networks());
         self.links = links;
         !self.linked_networks().eq(old_networks)
@@ -40,10 +38,7 @@ impl MemberFeed {
 
     /// Returns the step of the link that leads to `address`.
     pub fn link_step(&self, address: IpAddr) -> Option<MigrationStep> {
-        let link = self
-            .links
-            .values()
-            .find(|link| link.scope.is_remote(address))?;
+        let link = self.links.values().find(|link| link.scope.is_remote(address))?;
         Some(link.step)
     }
 
@@ -54,20 +49,12 @@ impl MemberFeed {
 
     /// Returns this member's share of the links' probe targets.
     pub(super) fn sample_linked_members(&self) -> Vec<IpAddr> {
-        let own = Vec::from_iter(
-            self.settings
-                .iter()
-                .flat_map(|settings| &settings.addresses),
-        );
-        let offset = own
-            .first()
-            .map_or(0, |address| address_to_u128(**address) as u8);
+        let own = Vec::from_iter(self.settings.iter().flat_map(|settings| &settings.addresses));
+        let offset = own.first().map_or(0, |address| address_to_u128(**address) as u8);
         let mut sample = Vec::new();
         for link in self.links.values() {
-            let reachable = (link.probe_targets.iter()).filter(|target| {
-                own.iter()
-                    .any(|address| address.is_ipv4() == target.is_ipv4())
-            });
+            let reachable = (link.probe_targets.iter())
+                .filter(|target| own.iter().any(|address| address.is_ipv4() == target.is_ipv4()));
             let share = reachable.cycle().skip(offset.into());
             sample.extend(share.take(PROBE_TARGETS_PER_MEMBER));
         }

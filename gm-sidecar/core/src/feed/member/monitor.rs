@@ -79,17 +79,14 @@ impl MemberFeed {
         }
         for connection in open {
             let direct = [connection.destination];
-            let endpoints = self
-                .tcp_endpoints(connection.destination)
-                .unwrap_or(&direct);
+            let endpoints = self.tcp_endpoints(connection.destination).unwrap_or(&direct);
             peers.extend(endpoints.iter().map(|endpoint| endpoint.ip()));
         }
         let members = (peers.into_iter().map(|peer| self.member_for(peer)))
             .chain(self.sample_pods())
             .chain(self.sample_linked_members());
         let migrating = members.filter(|peer| {
-            self.step_with(*peer)
-                .is_some_and(|step| step < MigrationStep::Bidirectional)
+            self.step_with(*peer).is_some_and(|step| step < MigrationStep::Bidirectional)
         });
         let migrating = migrating.collect();
         self.monitor.probes.start_probe_round(&migrating)
@@ -123,11 +120,7 @@ impl MemberFeed {
 
     fn build_report(&mut self, mut seen: Observation, now: Instant) -> TrafficReport {
         let observed = now.duration_since(*self.monitor.observes_since.get_or_insert(now));
-        seen.drops.truncate(if self.is_migrating() {
-            TrafficReport::MAX_SAMPLES
-        } else {
-            0
-        });
+        seen.drops.truncate(if self.is_migrating() { TrafficReport::MAX_SAMPLES } else { 0 });
         let mut report = TrafficReport {
             observed_seconds: u32::try_from(observed.as_secs()).unwrap_or(u32::MAX),
             seconds_since_overflow: seen.seconds_since_overflow,
@@ -158,9 +151,7 @@ impl MemberFeed {
             !is_refused && policies.allows(flow.direction, flow.peer, flow.protocol, flow.port)
         };
         report.has_network_policies = *policies != NetworkPolicies::default();
-        report_unencrypted_flows(&mut report, seen.flows, is_allowed, |peer| {
-            self.step_with(peer)
-        });
+        report_unencrypted_flows(&mut report, seen.flows, is_allowed, |peer| self.step_with(peer));
         let mut reported_peers = BTreeSet::new();
         for (connection, endpoints) in &self.connections.unmoved {
             let problem = MigrationProblem::NotAdopted {

@@ -21,10 +21,7 @@ fn between_members() -> TrafficPlan {
     TrafficPlan {
         entries: vec![KernelPolicyEntry {
             selector: Selector::from_address_ranges(members, members),
-            treatment: FlowAction::Protect {
-                outbound: true,
-                inbound: true,
-            },
+            treatment: FlowAction::Protect { outbound: true, inbound: true },
             origin: RuleOrigin::Group(GROUP),
         }],
         ..TrafficPlan::default()
@@ -32,10 +29,7 @@ fn between_members() -> TrafficPlan {
 }
 
 fn connection_to(address: IpAddr) -> SocketPair {
-    SocketPair {
-        source: (OWN, 40_000).into(),
-        destination: (address, 80).into(),
-    }
+    SocketPair { source: (OWN, 40_000).into(), destination: (address, 80).into() }
 }
 
 /// A member whose roster has `PEER`, with an open connection to that address.
@@ -51,10 +45,7 @@ impl Member {
     fn start(inherited: Option<Inherited>, change: Change) -> Self {
         let mut member = Self {
             feed: MemberFeed::default(),
-            state: FeedState {
-                members: [OWN, PEER].into(),
-                ..FeedState::default()
-            },
+            state: FeedState { members: [OWN, PEER].into(), ..FeedState::default() },
             now: Instant::now(),
             open: Some(vec![OpenConnection {
                 on_wire: connection_to(PEER),
@@ -63,19 +54,14 @@ impl Member {
         };
         change(&mut member.state);
         let settings = SubscriptionSettings {
-            groups: vec![SubscribedGroup {
-                group_id: GROUP,
-                name: "shop/wan".to_owned(),
-            }],
+            groups: vec![SubscribedGroup { group_id: GROUP, name: "shop/wan".to_owned() }],
             addresses: vec![OWN],
             is_migrating: true,
             ..SubscriptionSettings::default()
         };
         member.feed.set_settings(Some(settings), member.now);
         (member.feed).handle_response(GROUP, Response::Snapshot(member.state.clone()), member.now);
-        member
-            .feed
-            .start(FeedState::default(), inherited, member.now);
+        member.feed.start(FeedState::default(), inherited, member.now);
         assert!(member.feed.prepare_policy(&between_members(), member.now));
         member.feed.finish_policy(&between_members(), member.now);
         member.flush();
@@ -112,10 +98,7 @@ impl Member {
     fn sends_plaintext(&self) -> bool {
         let peer = self.desired().peers.get(&PEER);
         self.desired().step == InboundOnly
-            || matches!(
-                peer,
-                None | Some(Peer::Released | Peer::Member(InboundOnly))
-            )
+            || matches!(peer, None | Some(Peer::Released | Peer::Member(InboundOnly)))
     }
 }
 
@@ -123,12 +106,8 @@ const LEAVE: Change = |state| _ = (state.members.remove(&PEER), state.steps.remo
 const BLOCK: Change = |state| _ = state.former_members.insert(PEER);
 const REASSIGN: Change = |state| _ = state.reassigned.insert(PEER);
 const STEP_BACK: Change = |state| _ = state.steps.insert(OWN, InboundOnly);
-const PEER_STEPS_BACK: Change = |state| {
-    _ = (
-        state.members.insert(PEER),
-        state.steps.insert(PEER, InboundOnly),
-    )
-};
+const PEER_STEPS_BACK: Change =
+    |state| _ = (state.members.insert(PEER), state.steps.insert(PEER, InboundOnly));
 
 #[test]
 fn a_connection_to_a_departed_member_is_reset_before_its_address_gets_plaintext() {
@@ -156,9 +135,7 @@ fn a_connection_to_a_departed_member_is_reset_before_its_address_gets_plaintext(
             member.change(*change);
             member.flush();
         }
-        member
-            .feed
-            .handle_timeout(member.now + LEARNED_MEMBER_TIMEOUT);
+        member.feed.handle_timeout(member.now + LEARNED_MEMBER_TIMEOUT);
         assert!(!member.is_reset(), "case {case}");
         member.change(*last);
         assert!(!member.sends_plaintext(), "case {case}");
@@ -171,9 +148,7 @@ fn a_connection_to_a_departed_member_is_reset_before_its_address_gets_plaintext(
 fn the_timeout_of_a_block_resets_connections_too() {
     let mut member = Member::start(None, |_| ());
     member.change(LEAVE);
-    member
-        .feed
-        .handle_timeout(member.now + FORMER_MEMBER_TIMEOUT);
+    member.feed.handle_timeout(member.now + FORMER_MEMBER_TIMEOUT);
     assert!(!member.sends_plaintext());
     member.flush();
     assert!(member.is_reset() && member.sends_plaintext());
@@ -187,16 +162,8 @@ fn a_migration_step_or_a_policy_releases_a_connection_without_a_reset() {
     let releases: [fn(&mut Member); 4] = [
         |member| member.change(STEP_BACK),
         |member| member.change(PEER_STEPS_BACK),
-        |member| {
-            [PEER_STEPS_BACK, LEAVE]
-                .into_iter()
-                .for_each(|change| member.change(change))
-        },
-        |member| {
-            member
-                .feed
-                .finish_policy(&TrafficPlan::default(), member.now)
-        },
+        |member| [PEER_STEPS_BACK, LEAVE].into_iter().for_each(|change| member.change(change)),
+        |member| member.feed.finish_policy(&TrafficPlan::default(), member.now),
     ];
     for release in releases {
         let mut member = Member::start(None, |_| ());
@@ -209,10 +176,8 @@ fn a_migration_step_or_a_policy_releases_a_connection_without_a_reset() {
 #[test]
 fn a_connection_of_the_new_owner_stays() {
     let mut member = Member::start(None, |_| ());
-    member.open = Some(vec![OpenConnection {
-        on_wire: connection_to(PEER),
-        is_with_new_owner: true,
-    }]);
+    member.open =
+        Some(vec![OpenConnection { on_wire: connection_to(PEER), is_with_new_owner: true }]);
     member.change(LEAVE);
     member.change(REASSIGN);
     member.flush();
@@ -234,12 +199,7 @@ fn an_address_stays_blocked_while_connections_cannot_be_listed() {
 
 #[test]
 fn a_new_process_blocks_or_resets_what_left_before_it_started() {
-    let inherited = || {
-        Some(Inherited {
-            protected: [OWN, PEER].into(),
-            ..Inherited::default()
-        })
-    };
+    let inherited = || Some(Inherited { protected: [OWN, PEER].into(), ..Inherited::default() });
     let member = Member::start(inherited(), LEAVE);
     assert!(!member.sends_plaintext() && !member.is_reset());
     let member = Member::start(inherited(), |state| {
@@ -261,14 +221,9 @@ fn a_connection_that_the_node_translates_holds_the_migration_and_is_then_reset()
     });
     let connection = connection_to(SERVICE);
     assert!(member.flush().contains(&Action::AdoptConnections));
-    assert_eq!(
-        member.feed.plan_adoption(&[connection].into()).to_services,
-        [connection]
-    );
+    assert_eq!(member.feed.plan_adoption(&[connection].into()).to_services, [connection]);
     member.feed.handle_unmoved(vec![connection]);
-    member
-        .feed
-        .update_report(Observation::default(), true, member.now);
+    member.feed.update_report(Observation::default(), true, member.now);
     assert_eq!(member.feed.report().expect("a report").0.problems.len(), 1);
     assert!(member.desired().resets.is_empty());
 
@@ -291,14 +246,9 @@ fn a_member_that_is_not_ready_holds_the_migration() {
     let mut member = Member::start(None, STEP_BACK);
     let mut probe_rounds = |is_ready| {
         for _ in 0..3 {
-            member
-                .feed
-                .start_probe_round(BTreeSet::new(), &BTreeSet::new());
+            member.feed.start_probe_round(BTreeSet::new(), &BTreeSet::new());
             (member.feed).update_report(
-                Observation {
-                    is_ready,
-                    ..Observation::default()
-                },
+                Observation { is_ready, ..Observation::default() },
                 true,
                 member.now,
             );
@@ -313,9 +263,7 @@ fn a_member_that_is_not_ready_holds_the_migration() {
 fn no_probe_is_sent_until_the_policy_is_active() {
     let mut member = Member::start(None, |state| _ = state.steps.insert(PEER, InboundOptional));
     assert_eq!(member.desired().step, Bidirectional);
-    member
-        .feed
-        .finish_policy(&TrafficPlan::default(), member.now);
+    member.feed.finish_policy(&TrafficPlan::default(), member.now);
     assert!(member.feed.prepare_policy(&between_members(), member.now));
     assert!(!member.feed.should_exchange_probes());
     member.feed.finish_policy(&between_members(), member.now);

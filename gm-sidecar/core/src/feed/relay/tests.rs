@@ -28,24 +28,15 @@ fn a_configuration_goes_only_to_the_member_that_requested_it() {
         watch.pod.uid = uid.to_owned();
         relay.subscribe(id);
         relay.handle_request(id, Request::Watch(watch.clone()));
-        assert_eq!(
-            relay.take_outputs(),
-            [RelayOutput::Operator(Request::Watch(watch))]
-        );
+        assert_eq!(relay.take_outputs(), [RelayOutput::Operator(Request::Watch(watch))]);
     }
     let response = Response::Configured {
         pod: "b".to_owned(),
-        result: Err(RejectionBody {
-            reason: "NotSelected".to_owned(),
-            message: String::new(),
-        }),
+        result: Err(RejectionBody { reason: "NotSelected".to_owned(), message: String::new() }),
     };
     relay.handle_response(response.clone());
     relay.handle_response(response.clone());
-    assert_eq!(
-        relay.take_outputs(),
-        [RelayOutput::Member(2, encode(&response))]
-    );
+    assert_eq!(relay.take_outputs(), [RelayOutput::Member(2, encode(&response))]);
 }
 
 fn connected(messages: &[Option<Response>], now: Instant) -> Relay {
@@ -88,11 +79,7 @@ fn a_silent_operator_leaves_the_roster_current_and_gets_its_state_back() {
     assert_eq!(saved, 0, "too early");
 
     relay.refresh_services(pass_a_service, now + OWN_SERVICES_DELAY, |_, _| saved += 1);
-    assert!(
-        relay
-            .state()
-            .is_some_and(|state| !state.is_stale && !state.passed.is_empty())
-    );
+    assert!(relay.state().is_some_and(|state| !state.is_stale && !state.passed.is_empty()));
     relay.handle_message(None, now + OWN_SERVICES_DELAY, |_, _| saved += 1);
     assert_eq!((relay.state(), saved), (Some(&FeedState::default()), 2));
     assert_eq!(relay.take_outputs(), [RelayOutput::Operator(Request::Ack)]);

@@ -17,28 +17,18 @@ fn apply_snapshot(replica: &mut GroupReplica, members: &[IpAddr], step: Option<M
 fn a_pod_keeps_its_step_while_the_roster_does_not_list_it() {
     let mut replica = replica_in("shop", InboundOnly);
     apply_snapshot(&mut replica, &[], None);
-    assert_eq!(
-        GroupReplica::migrating_members(&[&replica]),
-        [(OWN, InboundOnly)].into()
-    );
+    assert_eq!(GroupReplica::migrating_members(&[&replica]), [(OWN, InboundOnly)].into());
     for step in [Some(InboundOptional), None, Some(InboundOnly)] {
         apply_snapshot(&mut replica, &[OWN], step);
         apply_snapshot(&mut replica, &[], None);
-        assert_eq!(
-            GroupReplica::migrating_members(&[&replica]).remove(&OWN),
-            step
-        );
+        assert_eq!(GroupReplica::migrating_members(&[&replica]).remove(&OWN), step);
     }
 }
 
 #[test]
 fn a_joining_pod_takes_no_step_from_a_stale_state() {
     let mut replica = replica_in("shop", InboundOnly);
-    let earlier = FeedState {
-        members: [OWN].into(),
-        is_stale: true,
-        ..FeedState::default()
-    };
+    let earlier = FeedState { members: [OWN].into(), is_stale: true, ..FeedState::default() };
     replica.handle_response(Response::Snapshot(earlier), Instant::now());
     assert_eq!(replica.migration_step(OWN), Some(InboundOnly));
     apply_snapshot(&mut replica, &[OWN], None);
@@ -72,14 +62,8 @@ fn listing(list: fn(&mut FeedState) -> &mut BTreeSet<IpAddr>) -> FeedState {
 fn an_address_stays_blocked_until_it_is_released_or_has_a_new_owner() {
     let (member, none) = (&listing(|it| &mut it.members), &FeedState::default());
     let former = &listing(|it| &mut it.former_members);
-    let (pod, node) = (
-        &listing(|it| &mut it.reassigned),
-        &listing(|it| &mut it.nodes),
-    );
-    let at = |step| FeedState {
-        steps: [(PEER, step)].into(),
-        ..member.clone()
-    };
+    let (pod, node) = (&listing(|it| &mut it.reassigned), &listing(|it| &mut it.nodes));
+    let at = |step| FeedState { steps: [(PEER, step)].into(), ..member.clone() };
     for (states, expected) in [
         (&[member, none][..], Some(Peer::Former)),
         (&[&at(InboundOptional), none], Some(Peer::Former)),
@@ -109,10 +93,7 @@ fn the_block_ends_after_the_timeout() {
         assert_eq!(replica.peer(PEER), Some(Peer::Former));
         let due = replica.next_member_expiry().expect("a deadline");
         assert_eq!(replica.remove_expired_members(due), [PEER]);
-        assert_eq!(
-            (replica.peer(PEER), replica.next_member_expiry()),
-            (None, None)
-        );
+        assert_eq!((replica.peer(PEER), replica.next_member_expiry()), (None, None));
     }
 }
 
@@ -136,15 +117,9 @@ fn the_block_lasts_while_the_feed_is_stale() {
 fn the_migration_of_one_group_does_not_lower_the_step_in_another() {
     let (mut migrating, mut complete) = (GroupReplica::default(), GroupReplica::default());
     apply_snapshot(&mut migrating, &[OWN], Some(InboundOnly));
-    assert_eq!(
-        GroupReplica::migrating_members(&[&migrating, &complete]).len(),
-        1
-    );
+    assert_eq!(GroupReplica::migrating_members(&[&migrating, &complete]).len(), 1);
     apply_snapshot(&mut complete, &[OWN], None);
-    assert_eq!(
-        GroupReplica::migrating_members(&[&migrating, &complete]).len(),
-        0
-    );
+    assert_eq!(GroupReplica::migrating_members(&[&migrating, &complete]).len(), 0);
 }
 
 fn replica_in(namespace: &str, step: MigrationStep) -> GroupReplica {
@@ -195,10 +170,8 @@ fn a_held_back_step_applies_only_in_its_namespace() {
 #[test]
 fn other_namespaces_send_no_plaintext_to_a_pod_that_must_encrypt() {
     let (none, former) = (&FeedState::default(), &listing(|it| &mut it.former_members));
-    let outsider = &FeedState {
-        must_encrypt: [(PEER, "shop".to_owned())].into(),
-        ..FeedState::default()
-    };
+    let outsider =
+        &FeedState { must_encrypt: [(PEER, "shop".to_owned())].into(), ..FeedState::default() };
     let member = &FeedState {
         members: [PEER].into(),
         steps: [(PEER, InboundOnly)].into(),
@@ -208,11 +181,7 @@ fn other_namespaces_send_no_plaintext_to_a_pod_that_must_encrypt() {
     for (namespace, states, expected) in [
         ("bank", &[member][..], Some(Peer::Member(Bidirectional))),
         ("bank", &[outsider], Some(Peer::Member(Bidirectional))),
-        (
-            "bank",
-            &[member, outsider],
-            Some(Peer::Member(Bidirectional)),
-        ),
+        ("bank", &[member, outsider], Some(Peer::Member(Bidirectional))),
         ("bank", &[member, outsider, former], Some(Peer::Former)),
         ("bank", &[outsider, none], Some(Peer::Released)),
         ("shop", &[member], Some(Peer::Member(InboundOnly))),

@@ -11,17 +11,11 @@ fn selector(network: &str) -> Selector {
 }
 
 fn permit(network: &str, association: u16) -> Rule {
-    Rule {
-        selector: selector(network),
-        action: Action::Protect { association },
-    }
+    Rule { selector: selector(network), action: Action::Protect { association } }
 }
 
 fn deny(network: &str) -> Rule {
-    Rule {
-        selector: selector(network),
-        action: Action::Clear,
-    }
+    Rule { selector: selector(network), action: Action::Clear }
 }
 
 /// Returns each plan entry as (source network, encrypts outbound, rejects inbound plaintext).
@@ -67,10 +61,7 @@ fn newly_protected_flow_is_accepted_both_ways_around_switchover() {
     list.update(&next, change, |_, _| Some(now));
     assert_eq!(list.rules(), next);
     assert_eq!(list.transition_rules.as_deref(), Some(&before[..]));
-    assert_eq!(
-        plan(&list),
-        [kept.clone(), line("10.2.0.0/16", true, false)]
-    );
+    assert_eq!(plan(&list), [kept.clone(), line("10.2.0.0/16", true, false)]);
 
     let end = list.due.expect("a transition end time");
     list.update(&next, end, |_, _| Some(now));
@@ -85,10 +76,7 @@ fn newly_denied_flow_stays_encrypted_until_switchover() {
     let next = [deny("10.5.0.0/16"), permit("10.0.0.0/8", 1)];
     let mut list = list_in_transition(&before, &next, now);
     let around = line("10.0.0.0/8", true, true);
-    assert_eq!(
-        plan(&list),
-        [line("10.5.0.0/16", true, false), around.clone()]
-    );
+    assert_eq!(plan(&list), [line("10.5.0.0/16", true, false), around.clone()]);
     list.update(&next, now + DELAY, |_, _| Some(now));
     assert_eq!(list.rules(), next);
     assert_eq!(plan(&list), [line("10.5.0.0/16", false, false), around]);
@@ -99,19 +87,15 @@ fn protected_return_traffic_rejects_plaintext_during_transition() {
     let now = Instant::now();
     let range = |network: &str| AddressRange::from_network(network.parse().expect("network"));
     let flow = Selector::from_address_ranges(range("10.1.0.0/16"), range("10.2.0.0/16"));
-    let rules = [flow.clone(), flow.reversed()].map(|selector| Rule {
-        selector,
-        action: Action::Protect { association: 1 },
-    });
+    let rules = [flow.clone(), flow.reversed()]
+        .map(|selector| Rule { selector, action: Action::Protect { association: 1 } });
     for (before, next) in [(1, 2), (2, 1)] {
         let next = &rules[..next];
         let mut list = list_in_transition(&rules[..before], next, now);
         for at in [now, now + DELAY] {
             list.update(next, at, |_, _| Some(now));
             let plan = plan(&list);
-            let strict = plan
-                .iter()
-                .all(|(_, outbound, inbound)| *outbound && *inbound);
+            let strict = plan.iter().all(|(_, outbound, inbound)| *outbound && *inbound);
             assert!(strict, "{plan:?}");
         }
         assert_eq!(list.rules(), next);

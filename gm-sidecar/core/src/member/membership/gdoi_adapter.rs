@@ -70,8 +70,7 @@ impl Membership {
                 let numbers: Vec<u16> =
                     kek.flat_map(|kek| kek.ignored_attributes.clone()).collect();
                 if !numbers.is_empty() {
-                    self.events
-                        .push(MemberEventKind::AttributesIgnored { numbers });
+                    self.events.push(MemberEventKind::AttributesIgnored { numbers });
                 }
                 let gsa =
                     convert::to_gsa(&registration.policy, registration.keys.sender_ids.as_ref());
@@ -124,8 +123,7 @@ impl Membership {
     fn delete_phase1_sa(&mut self, entropy: &mut dyn Entropy) {
         if let Some(Initiator::Gdoi(mut initiator)) = self.session.take().map(|it| it.initiator) {
             initiator.close(entropy);
-            self.transmits
-                .extend(std::iter::from_fn(|| initiator.poll_transmit()));
+            self.transmits.extend(std::iter::from_fn(|| initiator.poll_transmit()));
         }
     }
 
@@ -181,8 +179,7 @@ impl Membership {
                 let rejected = receiver.take_rejected_selectors();
                 self.block_gdoi_traffic(now, rejected);
                 let (label, cause) = (error.label(), error.to_string());
-                self.events
-                    .push(MemberEventKind::RekeyRejected { label, cause });
+                self.events.push(MemberEventKind::RekeyRejected { label, cause });
                 if matches!(error, PushError::Unreadable(_) | PushError::Content(_)) {
                     self.register_with_jitter(now, RegistrationReason::UnusableRekey, entropy);
                 }
@@ -278,12 +275,7 @@ fn classify_failure(error: &InitiatorError) -> FailureKind {
     if let InitiatorError::KeyServerAuth(_) = error {
         return FailureKind::AuthenticationFailed;
     }
-    let InitiatorError::NoResponse {
-        exchange,
-        message,
-        error_notify: notified,
-    } = *error
-    else {
+    let InitiatorError::NoResponse { exchange, message, error_notify: notified } = *error else {
         return FailureKind::ProtocolError;
     };
     match (exchange, message, notified) {

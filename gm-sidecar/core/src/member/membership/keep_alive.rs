@@ -33,9 +33,7 @@ impl KeepAlive {
             return Vec::new();
         };
         *due = now + NAT_KEEPALIVE_INTERVAL;
-        let reachable = key_servers
-            .iter()
-            .filter(|it| it.is_ipv4() == local.is_ipv4());
+        let reachable = key_servers.iter().filter(|it| it.is_ipv4() == local.is_ipv4());
         Vec::from_iter(reachable.map(|it| Transmit {
             local: *local,
             remote: SocketAddr::new(it.ip(), NAT_TRAVERSAL_PORT),

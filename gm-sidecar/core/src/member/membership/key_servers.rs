@@ -47,8 +47,7 @@ impl KeyServerList {
     ///
     /// `responded` indicates whether the key server that just failed sent any response.
     pub(super) fn advance_to_next_server(&mut self, responded: bool) -> bool {
-        self.unresponsive
-            .extend(self.current().filter(|_| !responded));
+        self.unresponsive.extend(self.current().filter(|_| !responded));
         self.position += 1;
         if self.position < self.servers.len() {
             return true;
@@ -56,8 +55,7 @@ impl KeyServerList {
         let rounds = self.rounds.saturating_add(1);
         let unresponsive = std::mem::take(&mut self.unresponsive);
         self.reset();
-        self.servers
-            .sort_by_key(|server| unresponsive.contains(server));
+        self.servers.sort_by_key(|server| unresponsive.contains(server));
         self.rounds = rounds;
         false
     }
@@ -74,31 +72,23 @@ mod tests {
 
     #[test]
     fn tries_servers_in_order_and_counts_rounds() {
-        let servers: Vec<SocketAddr> = ["10.0.0.1:848", "10.0.0.2:848"]
-            .map(|text| text.parse().expect("address"))
-            .to_vec();
+        let servers: Vec<SocketAddr> =
+            ["10.0.0.1:848", "10.0.0.2:848"].map(|text| text.parse().expect("address")).to_vec();
         let mut list = KeyServerList::new(servers.clone());
         assert_eq!(list.current(), Some(servers[0]));
         assert!(list.advance_to_next_server(true));
         assert_eq!(list.current(), Some(servers[1]));
         assert!(!list.advance_to_next_server(true));
-        assert_eq!(
-            (list.current(), list.failed_round_count()),
-            (Some(servers[0]), 1)
-        );
+        assert_eq!((list.current(), list.failed_round_count()), (Some(servers[0]), 1));
         list.advance_to_next_server(true);
         list.reset();
-        assert_eq!(
-            (list.current(), list.failed_round_count()),
-            (Some(servers[0]), 0)
-        );
+        assert_eq!((list.current(), list.failed_round_count()), (Some(servers[0]), 0));
     }
 
     #[test]
     fn unresponsive_servers_go_last_in_next_round() {
-        let servers: Vec<SocketAddr> = (1..=4)
-            .map(|last| SocketAddr::from(([10, 0, 0, last], 848)))
-            .collect();
+        let servers: Vec<SocketAddr> =
+            (1..=4).map(|last| SocketAddr::from(([10, 0, 0, last], 848))).collect();
         let mut list = KeyServerList::new(servers.clone());
         let mut round = |responses: [bool; 4]| {
             responses.map(|responded| {

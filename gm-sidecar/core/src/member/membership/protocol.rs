@@ -156,9 +156,7 @@ impl Registration {
                     && known.rekey_position().map(|it| it.spi)
                         == it.gsa.rekey_sa_policy().map(|it| it.spi) =>
             {
-                known
-                    .handle_registration(now, it)
-                    .map_err(error_to_string)?;
+                known.handle_registration(now, it).map_err(error_to_string)?;
             }
             (Self::Gdoi(it, ..), Some(RekeyReceiver::Gdoi(known)))
                 if keep_receiver && known.has_same_kek_as(it) =>
@@ -167,17 +165,11 @@ impl Registration {
             }
             (Self::GIkev2(it), _) => {
                 let new = gikev2::rekey::receiver::Receiver::from_registration(now, it);
-                *receiver = new
-                    .map_err(error_to_string)?
-                    .map(Box::new)
-                    .map(RekeyReceiver::GIkev2);
+                *receiver = new.map_err(error_to_string)?.map(Box::new).map(RekeyReceiver::GIkev2);
             }
             (Self::Gdoi(it, ..), _) => {
                 let new = gdoi::push::receiver::Receiver::from_registration(now, it);
-                *receiver = new
-                    .map_err(error_to_string)?
-                    .map(Box::new)
-                    .map(RekeyReceiver::Gdoi);
+                *receiver = new.map_err(error_to_string)?.map(Box::new).map(RekeyReceiver::Gdoi);
             }
         }
         Ok(())

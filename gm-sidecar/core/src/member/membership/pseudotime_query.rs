@@ -56,13 +56,8 @@ impl GroupClock {
             return None;
         }
         let (nonce, message) = self.build_query(now, sa, entropy)?;
-        self.query = Some(TimeQuery {
-            nonce,
-            message: message.clone(),
-            sent_at: now,
-            path,
-            retries: 0,
-        });
+        self.query =
+            Some(TimeQuery { nonce, message: message.clone(), sent_at: now, path, retries: 0 });
         Some(Transmit::ike(path.0, path.1, message))
     }
 
@@ -72,9 +67,7 @@ impl GroupClock {
         sa: &RekeySa,
         entropy: &mut dyn Entropy,
     ) -> Option<Transmit> {
-        let overdue = self
-            .query
-            .take_if(|it| it.sent_at + TIME_QUERY_TIMEOUT <= now);
+        let overdue = self.query.take_if(|it| it.sent_at + TIME_QUERY_TIMEOUT <= now);
         let old = overdue.filter(|it| it.retries < MAX_QUERY_RETRIES)?;
         let transmit = self.query(now, old.path, sa, entropy);
         self.query.as_mut()?.retries = old.retries + 1;
@@ -91,11 +84,7 @@ impl GroupClock {
         let mut nonce = [0; 8];
         entropy.fill(&mut nonce);
         let (nonce, estimate) = (u64::from_be_bytes(nonce), self.milliseconds_at(now));
-        Some((
-            nonce,
-            sa.gikev2()?
-                .build_pseudotime_query(nonce, estimate.unwrap_or(0))?,
-        ))
+        Some((nonce, sa.gikev2()?.build_pseudotime_query(nonce, estimate.unwrap_or(0))?))
     }
 
     fn handle_response(
@@ -104,13 +93,9 @@ impl GroupClock {
         sa: &RekeySa,
         message: &[u8],
     ) -> Option<(TimeQuery, ClockCorrection)> {
-        let theirs = sa
-            .gikev2()?
-            .parse_pseudotime_response(self.query.as_ref()?.nonce, message)?;
+        let theirs = sa.gikev2()?.parse_pseudotime_response(self.query.as_ref()?.nonce, message)?;
         let query = self.query.take()?;
-        let correction = self
-            .estimate
-            .apply_time_response(query.sent_at, now, theirs)?;
+        let correction = self.estimate.apply_time_response(query.sent_at, now, theirs)?;
         Some((query, correction))
     }
 }
@@ -119,8 +104,7 @@ impl Membership {
     /// Requests the pseudotime from the key server of the last registration.
     pub(in crate::member) fn resync_pseudotime(&mut self, now: Instant, entropy: &mut dyn Entropy) {
         for path in self.registered.iter().flat_map(|it| it.paths(&[])) {
-            self.transmits
-                .extend(self.clock.query(now, path, &self.rekey_sa, entropy));
+            self.transmits.extend(self.clock.query(now, path, &self.rekey_sa, entropy));
         }
     }
 
@@ -153,13 +137,9 @@ impl Membership {
 
     /// Only the primary can resynchronise the group, and the member does not know which it is.
     fn send_to_key_servers(&mut self, query: &[u8], except: Option<SocketAddr>) {
-        let paths = self
-            .registered
-            .iter()
-            .flat_map(|it| it.paths(&self.settings.key_servers));
+        let paths = self.registered.iter().flat_map(|it| it.paths(&self.settings.key_servers));
         for (local, remote) in paths.filter(|(_, remote)| Some(*remote) != except) {
-            self.transmits
-                .push_back(Transmit::ike(local, remote, query.to_vec()));
+            self.transmits.push_back(Transmit::ike(local, remote, query.to_vec()));
         }
     }
 

@@ -85,8 +85,7 @@ impl Membership {
     pub fn handle_group_recreated(&mut self, now: Instant) {
         self.reset = Some(PendingReset::GroupRecreated);
         self.rekey_sa.discard();
-        self.keys
-            .schedule_deletion(now + DELETED_GROUP_GRACE_PERIOD, |_| true);
+        self.keys.schedule_deletion(now + DELETED_GROUP_GRACE_PERIOD, |_| true);
         self.refresh_keys_and_rules(now);
         self.restart_registration(now, RegistrationReason::Reconfigured);
     }
@@ -117,11 +116,8 @@ impl Membership {
     /// Returns whether this member is registered with a key server that is no longer trusted.
     fn is_key_server_untrusted(&self) -> bool {
         let registered = self.registered.as_ref();
-        registered.is_some_and(|last| {
-            !self
-                .settings
-                .trusts_key_server(last.key_server, &last.identity)
-        })
+        registered
+            .is_some_and(|last| !self.settings.trusts_key_server(last.key_server, &last.identity))
     }
 
     /// Returns whether the member has never registered or its last attempt failed.

@@ -60,10 +60,7 @@ impl Membership {
             let kind = FailureKind::KeyServerNotReady;
             return self.fail_registration_attempt(now, key_server, kind, cause, entropy);
         }
-        if let Err(cause) = self
-            .rekey_sa
-            .install(now, &mut registration, senders, behind)
-        {
+        if let Err(cause) = self.rekey_sa.install(now, &mut registration, senders, behind) {
             self.block_rejected_flows(now, Some(registration.gsa()));
             return self.reject_registration(now, key_server, cause, entropy);
         }
@@ -77,8 +74,7 @@ impl Membership {
         // new access list until the new keys activate, so that all members switch together.
         let switchover = epoch_start.filter(|_| self.policy.has_access_list);
         self.start_access_list_transition(switchover.unwrap_or(now), &rules);
-        self.keys
-            .set_deactivation_delay(self.policy.deactivation_delay);
+        self.keys.set_deactivation_delay(self.policy.deactivation_delay);
         self.keys.retire_keys_not_in(&candidates, now, switchover);
         if self.reset.take() == Some(PendingReset::GroupRecreated) {
             self.keys.schedule_deletion(now, |_| true);
@@ -89,8 +85,7 @@ impl Membership {
         if let Some(milliseconds) = group_wide.and_then(|policy| policy.pseudotime_ms) {
             self.clock.estimate.set(now, milliseconds);
         }
-        self.keys
-            .mark_exhaustion_reported(&attempt.reported_teks, now);
+        self.keys.mark_exhaustion_reported(&attempt.reported_teks, now);
         self.rekey_sa.schedule_refresh(now, entropy);
         self.standing = Standing::Good;
         self.registered = Some(RegistrationInfo {

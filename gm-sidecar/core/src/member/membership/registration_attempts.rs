@@ -188,11 +188,8 @@ impl Membership {
         key_server: SocketAddr,
         cause: String,
     ) {
-        self.events.push(MemberEventKind::PolicyUnusable {
-            cause: cause.clone(),
-        });
-        self.events
-            .push_failure(key_server, FailureKind::PolicyUnusable, cause);
+        self.events.push(MemberEventKind::PolicyUnusable { cause: cause.clone() });
+        self.events.push_failure(key_server, FailureKind::PolicyUnusable, cause);
         self.schedule_retry(now, self.settings.timing.retry_unauthorized);
     }
 

@@ -54,9 +54,7 @@ impl RegistrationCheck {
     /// Schedules the next poll of the key servers. Random jitter shortens the interval, so that
     /// members do not all poll at once.
     pub(super) fn schedule_next_check(&mut self, now: Instant, entropy: &mut dyn Entropy) {
-        let doublings = self
-            .registrations
-            .saturating_sub(MAX_REREGISTRATIONS_WITHOUT_BACKOFF);
+        let doublings = self.registrations.saturating_sub(MAX_REREGISTRATIONS_WITHOUT_BACKOFF);
         let interval = REGISTRATION_CHECK_INTERVAL * (1 << doublings.min(MAX_BACKOFF_EXPONENT));
         self.due = Some(now + interval - jitter::random_delay(interval / 4, entropy));
         self.request = None;
@@ -100,8 +98,7 @@ impl Membership {
         check.request = Some((nonce, now));
         check.due = Some(now + KEY_SERVER_RESPONSE_TIMEOUT);
         let (local, remote) = key_servers[(check.first + check.unresponsive) % key_servers.len()];
-        self.transmits
-            .push_back(Transmit::ike(local, remote, request));
+        self.transmits.push_back(Transmit::ike(local, remote, request));
     }
 
     /// Handles a key server's response that says whether this member is still registered. Ignores
@@ -130,18 +127,14 @@ impl Membership {
         check.registrations = check.registrations.saturating_add(lost.into());
         check.schedule_next_check(now, entropy);
         if let RegistrationCheckResponse::Registered { pseudotime_ms } = response {
-            let corrected = self
-                .clock
-                .estimate
-                .correct_clock_drift(sent_at, now, pseudotime_ms);
+            let corrected = self.clock.estimate.correct_clock_drift(sent_at, now, pseudotime_ms);
             self.adjust_key_deadlines(now, corrected);
             if self.clock.estimate.is_clock_too_far_ahead() {
                 self.report_clock_ahead(now, entropy);
             }
         } else {
             self.standing = self.standing.max(Standing::Forgotten);
-            self.events
-                .push(MemberEventKind::RegistrationLost { key_server: remote });
+            self.events.push(MemberEventKind::RegistrationLost { key_server: remote });
             self.request_registration(now, RegistrationReason::RegistrationLost, Duration::ZERO);
         }
     }

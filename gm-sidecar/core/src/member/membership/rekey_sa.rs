@@ -80,9 +80,8 @@ impl RekeySa {
     }
 
     pub(super) fn mark_applied(&mut self) {
-        self.expected_message_id = self
-            .gikev2()
-            .and_then(|it| it.rekey_position()?.next_message_id);
+        self.expected_message_id =
+            self.gikev2().and_then(|it| it.rekey_position()?.next_message_id);
     }
 
     /// Returns whether a rekey before this one was lost or rejected.
@@ -96,9 +95,8 @@ impl RekeySa {
     }
 
     pub(super) fn schedule_refresh(&mut self, now: Instant, entropy: &mut dyn Entropy) {
-        self.soft_expiry = self
-            .expires_at()
-            .and_then(|at| compute_soft_expiry(now, at, Duration::ZERO, entropy));
+        self.soft_expiry =
+            self.expires_at().and_then(|at| compute_soft_expiry(now, at, Duration::ZERO, entropy));
     }
 
     pub(super) fn update_multicast_address(&mut self, gsa: &GroupSecurityAssociation) {

@@ -63,20 +63,16 @@ impl Membership {
         let Some(message) = strip_non_esp_marker(local, remote, datagram) else {
             return;
         };
-        let acknowledgement = match self
-            .rekey_sa
-            .receiver()
-            .filter(|it| it.matches_protocol(message))
-        {
-            Some(RekeyReceiver::GIkev2(_)) => {
-                self.handle_gsa_rekey(now, local, remote, message, entropy)
-            }
-            Some(RekeyReceiver::Gdoi(_)) => self.handle_groupkey_push(now, message, entropy),
-            None => None,
-        };
+        let acknowledgement =
+            match self.rekey_sa.receiver().filter(|it| it.matches_protocol(message)) {
+                Some(RekeyReceiver::GIkev2(_)) => {
+                    self.handle_gsa_rekey(now, local, remote, message, entropy)
+                }
+                Some(RekeyReceiver::Gdoi(_)) => self.handle_groupkey_push(now, message, entropy),
+                None => None,
+            };
         if let Some(message) = acknowledgement {
-            self.transmits
-                .push_back(Transmit::ike(local, remote, message));
+            self.transmits.push_back(Transmit::ike(local, remote, message));
         }
     }
 
@@ -103,10 +99,7 @@ impl Membership {
                         new_rekey_sa: accepted.new_rekey.is_some(),
                         deletes: accepted.deletes,
                     };
-                    (
-                        accepted.acknowledgement,
-                        self.apply_gsa_rekey(now, update, entropy),
-                    )
+                    (accepted.acknowledgement, self.apply_gsa_rekey(now, update, entropy))
                 }
                 Ok(RekeyOutcome::Duplicate { acknowledgement }) => {
                     self.events.push(MemberEventKind::DuplicateRekey);
@@ -121,10 +114,7 @@ impl Membership {
                 }
             };
         if needs_time_query {
-            self.transmits.extend(
-                self.clock
-                    .query(now, (local, remote), &self.rekey_sa, entropy),
-            );
+            self.transmits.extend(self.clock.query(now, (local, remote), &self.rekey_sa, entropy));
         }
         acknowledgement
     }
@@ -174,9 +164,9 @@ impl Membership {
         let new_rekey_sa = match (self.rekey_sa.receiver_mut(), &rekey.rekey) {
             (Some(RekeyReceiver::GIkev2(receiver)), _) => receiver.handle_inband_rekey(now, &rekey),
             (_, None) => Ok(None),
-            (_, Some(_)) => Err(RekeyError::Content(
-                "missing public key for verifying rekey signatures",
-            )),
+            (_, Some(_)) => {
+                Err(RekeyError::Content("missing public key for verifying rekey signatures"))
+            }
         };
         match new_rekey_sa {
             Ok(new_rekey_sa) => {
@@ -220,8 +210,7 @@ impl Membership {
             }
             let rules = self.policy.rules.clone();
             self.policy.merge_gsa(gsa);
-            self.keys
-                .set_deactivation_delay(self.policy.deactivation_delay);
+            self.keys.set_deactivation_delay(self.policy.deactivation_delay);
             let receipt = now.checked_sub(age).unwrap_or(now);
             replaced_after = self.policy.deactivation_delay.unwrap_or_default();
             if self.start_access_list_transition(receipt + self.policy.activation_delay, &rules) {
@@ -274,8 +263,7 @@ impl Membership {
         let installed = Vec::from_iter(listed.iter().map(TrafficKey::spi));
         let named = |spi: Spi| accepted.deletes.data.iter().any(|named| named.0 == spi.0);
         // New keys go after deleted ones. A key that the rekey lists survives, unless it is named.
-        self.keys
-            .schedule_deletion(delete_at, |spi| accepted.deletes.all_data || named(spi));
+        self.keys.schedule_deletion(delete_at, |spi| accepted.deletes.all_data || named(spi));
         self.keys.install(listed, now);
         self.keys.schedule_deletion(delete_at, named);
         self.rekey_sa.mark_applied();
@@ -312,8 +300,7 @@ impl Membership {
         entropy: &mut dyn Entropy,
     ) {
         let (label, cause) = (error.label(), error.to_string());
-        self.events
-            .push(MemberEventKind::RekeyRejected { label, cause });
+        self.events.push(MemberEventKind::RekeyRejected { label, cause });
         match error {
             RekeyError::Excluded(_) => self.handle_exclusion(now, entropy),
             RekeyError::UnknownSpi { announced: true } => self.handle_unknown_spi(now, entropy),
@@ -346,9 +333,7 @@ impl Membership {
         error: &dyn Display,
         entropy: &mut dyn Entropy,
     ) {
-        self.events.push(MemberEventKind::PolicyUnusable {
-            cause: error.to_string(),
-        });
+        self.events.push(MemberEventKind::PolicyUnusable { cause: error.to_string() });
         self.register_with_jitter(now, RegistrationReason::UnusableRekey, entropy);
     }
 }

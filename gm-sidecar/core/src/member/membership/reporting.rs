@@ -80,11 +80,7 @@ impl Membership {
             false => failure.or(Some("Registering")),
         };
         let next_attempt = self.retries.due().map(|(at, _)| at);
-        let deadlines = [
-            next_attempt,
-            self.keys.soft_expiry(),
-            self.rekey_sa.soft_expiry(),
-        ];
+        let deadlines = [next_attempt, self.keys.soft_expiry(), self.rekey_sa.soft_expiry()];
         let rules = group.rules.iter();
         let rules = rules.map(|rule| format!("{:?} {}", rule.action, rule.selector));
         GroupReport {

@@ -105,10 +105,7 @@ impl RetrySchedule {
         failure: FailureKind,
         entropy: &mut dyn Entropy,
     ) -> Option<Duration> {
-        if self
-            .servers
-            .advance_to_next_server(failure != FailureKind::KeyServerUnreachable)
-        {
+        if self.servers.advance_to_next_server(failure != FailureKind::KeyServerUnreachable) {
             self.connect();
             return None;
         }

@@ -79,9 +79,7 @@ impl Membership {
             return;
         }
         let local = SocketAddr::new(session.local.ip(), local_port);
-        session
-            .initiator
-            .handle_datagram(now, unix_time, local, remote, datagram, entropy);
+        session.initiator.handle_datagram(now, unix_time, local, remote, datagram, entropy);
         self.process_initiator_output(now, entropy);
     }
 
@@ -164,9 +162,8 @@ impl Membership {
                 // Do not fail over, because every key server would send the same policy. The
                 // initiator has already notified this key server.
                 session.attempt = None;
-                let rejected = session
-                    .gikev2_initiator_mut()
-                    .and_then(Initiator::take_rejected_policy);
+                let rejected =
+                    session.gikev2_initiator_mut().and_then(Initiator::take_rejected_policy);
                 self.block_rejected_flows(now, rejected.as_ref());
                 self.fail_with_unusable_policy(
                     now,
@@ -185,19 +182,16 @@ impl Membership {
             },
             Event::Deleted => match self.session.take().and_then(|it| it.attempt) {
                 Some(_) => {
-                    let (kind, cause) = (
-                        FailureKind::KeyServerNotReady,
-                        "the key server deleted the IKE SA",
-                    );
+                    let (kind, cause) =
+                        (FailureKind::KeyServerNotReady, "the key server deleted the IKE SA");
                     self.fail_registration_attempt(now, key_server, kind, cause, entropy);
                 }
                 None => self.handle_lost_ike_sa(now, entropy),
             },
             Event::Rekeyed(rekey) => self.handle_inband_rekey(now, *rekey, entropy),
             Event::RekeyUnusable(rule) => {
-                let rejected = session
-                    .gikev2_initiator_mut()
-                    .and_then(Initiator::take_rejected_policy);
+                let rejected =
+                    session.gikev2_initiator_mut().and_then(Initiator::take_rejected_policy);
                 self.block_rejected_flows(now, rejected.as_ref());
                 self.handle_rejected_rekey(now, &RekeyError::Content(rule), entropy);
             }
@@ -215,18 +209,16 @@ impl Membership {
     ) {
         let receive_only = self.settings.direction == MemberDirection::InboundOnly;
         let (kind, cause) = match rejection {
-            RegistrationRejection::InvalidGroupId => (
-                FailureKind::UnknownGroup,
-                "the key server does not know this group",
-            ),
+            RegistrationRejection::InvalidGroupId => {
+                (FailureKind::UnknownGroup, "the key server does not know this group")
+            }
             RegistrationRejection::AuthorizationFailed if receive_only => (
                 FailureKind::NotAuthorized,
                 "this member is not authorised for this group, or not as a sender; a receive-only member also requests a Sender-ID, because it needs the Sender-ID width to detect replays",
             ),
-            RegistrationRejection::AuthorizationFailed => (
-                FailureKind::NotAuthorized,
-                "this member is not authorised for this group",
-            ),
+            RegistrationRejection::AuthorizationFailed => {
+                (FailureKind::NotAuthorized, "this member is not authorised for this group")
+            }
             RegistrationRejection::RegistrationFailed => (
                 FailureKind::KeyServerNotReady,
                 "the key server cannot accept registrations right now",

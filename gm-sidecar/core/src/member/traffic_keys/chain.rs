@@ -32,8 +32,7 @@ impl KeyChain {
         deactivation_delay: Option<Duration>,
     ) -> impl Iterator<Item = (&TrafficKey, Deadlines)> {
         let keys = self.0.iter().rev();
-        keys.clone()
-            .zip(schedule(keys.map(|key| &key.times), deactivation_delay))
+        keys.clone().zip(schedule(keys.map(|key| &key.times), deactivation_delay))
     }
 
     /// Updates the known keys of a message in place. Any other key becomes the newest, except that
@@ -42,10 +41,7 @@ impl KeyChain {
         // Our key servers list keys oldest first. Others need not.
         listed.sort_by_key(|key| {
             let it = key.times.announced;
-            (
-                it.activates,
-                (!it.replaceable).then_some((it.expires, key.spi)),
-            )
+            (it.activates, (!it.replaceable).then_some((it.expires, key.spi)))
         });
         let mut listed = listed.into_iter();
         while let Some(new) = listed.next() {
@@ -101,22 +97,14 @@ impl KeyChain {
         deactivation_delay: Option<Duration>,
     ) {
         // After two resets in quick succession, other members might lack the key of the first.
-        for TrafficKey {
-            times,
-            starts_epoch,
-            ..
-        } in &mut self.0
-        {
+        for TrafficKey { times, starts_epoch, .. } in &mut self.0 {
             if *starts_epoch && times.deleted.is_some() && times.start() > now {
                 times.retired = Some(now);
             }
         }
-        let from_new = self
-            .schedule(deactivation_delay)
-            .skip_while(|(key, _)| key.activation() != activation);
-        let old = from_new
-            .skip(1)
-            .filter(|(_, it)| it.start_sending < it.stop_sending);
+        let from_new =
+            self.schedule(deactivation_delay).skip_while(|(key, _)| key.activation() != activation);
+        let old = from_new.skip(1).filter(|(_, it)| it.start_sending < it.stop_sending);
         // Leave time for packets in flight before peers delete a key.
         let margin = deactivation_delay.unwrap_or_default();
         let ends =

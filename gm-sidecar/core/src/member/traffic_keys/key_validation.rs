@@ -47,11 +47,7 @@ pub(in crate::member) enum UnusablePolicy {
     #[error(
         "SA {spi}: the width of Sender-IDs changed from {old_bits} to {new_bits} bits, but the key did not"
     )]
-    SenderIdWidth {
-        spi: Spi,
-        old_bits: u8,
-        new_bits: u8,
-    },
+    SenderIdWidth { spi: Spi, old_bits: u8, new_bits: u8 },
 }
 
 /// The activation and deactivation delays of a group's keys.
@@ -73,11 +69,9 @@ impl TrafficKeys {
         let known = self.keys().filter(|key| key.secret == new.secret);
         let mut widths = known.filter_map(|key| key.senders.bits.zip(new.senders.bits));
         match widths.find(|(old, new)| old != new) {
-            Some((old_bits, new_bits)) => Err(UnusablePolicy::SenderIdWidth {
-                spi: new.spi,
-                old_bits,
-                new_bits,
-            }),
+            Some((old_bits, new_bits)) => {
+                Err(UnusablePolicy::SenderIdWidth { spi: new.spi, old_bits, new_bits })
+            }
             None => Ok(()),
         }
     }
@@ -113,12 +107,10 @@ impl AssignedSenderIds {
             .ok_or(UnusablePolicy::Key { spi })?;
         let delay = policy
             .activation_delay_ms
-            .map_or(delays.activation, |delay| {
-                Duration::from_millis(delay.into())
-            });
-        let lifetime = policy.lifetime_seconds.map_or(DEFAULT_LIFETIME, |seconds| {
-            Duration::from_secs(seconds.into())
-        });
+            .map_or(delays.activation, |delay| Duration::from_millis(delay.into()));
+        let lifetime = policy
+            .lifetime_seconds
+            .map_or(DEFAULT_LIFETIME, |seconds| Duration::from_secs(seconds.into()));
         let expires = receipt + lifetime;
         let window = policy.pseudotime_window_ms.filter(|window| *window != 0);
         let numbering = policy.transform(TransformType::SEQUENCE_NUMBERS);
@@ -128,10 +120,7 @@ impl AssignedSenderIds {
         };
         Ok(TrafficKey {
             spi,
-            chain: (
-                association,
-                Family::from_address(policy.source.addresses.start()),
-            ),
+            chain: (association, Family::from_address(policy.source.addresses.start())),
             algorithm,
             secret: secret.clone_secret(),
             anti_replay: match window {
@@ -190,11 +179,7 @@ pub(in crate::member) fn compute_soft_expiry(
     let usual = expires.checked_sub(margin - jitter::random_delay(margin / 2, entropy))?;
     let early =
         expires.checked_sub(handover + margin / 4 + jitter::random_delay(margin / 4, entropy));
-    Some(
-        early
-            .filter(|early| *early > start)
-            .map_or(usual, |early| early.min(usual)),
-    )
+    Some(early.filter(|early| *early > start).map_or(usual, |early| early.min(usual)))
 }
 
 fn parse_algorithm(policy: &DataSaPolicy, spi: Spi) -> Result<Algorithm, UnusablePolicy> {

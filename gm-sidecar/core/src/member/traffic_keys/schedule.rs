@@ -40,13 +40,7 @@ pub(super) struct Deadlines {
 
 impl KeyTimes {
     pub(super) fn new(announced: Announced) -> Self {
-        Self {
-            announced,
-            active_since: None,
-            early_start: None,
-            retired: None,
-            deleted: None,
-        }
+        Self { announced, active_since: None, early_start: None, retired: None, deleted: None }
     }
 
     /// Returns the time at which the group switches to the key.
@@ -93,11 +87,7 @@ pub(super) fn schedule<'a>(
             group_switch = Some(earlier(key.activation(), group_switch));
             own_switch = Some(earlier(key.start(), own_switch));
         }
-        Deadlines {
-            start_sending: key.start(),
-            stop_sending,
-            delete,
-        }
+        Deadlines { start_sending: key.start(), stop_sending, delete }
     })
 }
 

@@ -56,10 +56,7 @@ impl VolumeLifetime {
     }
 
     pub(super) fn continue_from(&mut self, known: Self) {
-        *self = Self {
-            limit: self.limit,
-            ..known
-        };
+        *self = Self { limit: self.limit, ..known };
     }
 }
 
@@ -96,9 +93,7 @@ impl TrafficKeys {
             u128::from(limit.saturating_sub(sealed.bytes)) * elapsed <= rate * lead_time
         };
         volume.nearly_exhausted = sealed.packets >= soft(MAX_PACKETS_PER_SA)
-            || volume
-                .limit
-                .is_some_and(|limit| sealed.bytes >= soft(limit) || will_exhaust(limit));
+            || volume.limit.is_some_and(|limit| sealed.bytes >= soft(limit) || will_exhaust(limit));
         volume.nearly_exhausted.then_some(*volume)
     }
 
@@ -107,10 +102,7 @@ impl TrafficKeys {
     /// A key server cannot store these SPIs while it has no Raft quorum, so a single report could
     /// be lost. The member therefore includes them in every registration.
     pub(in crate::member) fn exhausted_spis(&self) -> Vec<Spi> {
-        self.keys()
-            .filter(|key| key.volume.nearly_exhausted)
-            .map(|key| key.spi)
-            .collect()
+        self.keys().filter(|key| key.volume.nearly_exhausted).map(|key| key.spi).collect()
     }
 
     /// Returns whether the member must re-register to report an SA that is near its volume limit.
@@ -128,10 +120,8 @@ impl TrafficKeys {
         self.keys().any(|key| {
             let was_ignored =
                 |at: Instant| at + activation_delay < key.activation() && key.activation() <= now;
-            let is_replaced = || {
-                self.successors(key.spi)
-                    .any(|it| it.activation() <= now + activation_delay)
-            };
+            let is_replaced =
+                || self.successors(key.spi).any(|it| it.activation() <= now + activation_delay);
             let was_lost = |at: Instant| {
                 let delay = EXHAUSTION_REPORT_RETRY_DELAY * (1 << (key.volume.reports - 1).min(10));
                 now >= at + delay && !is_replaced()
@@ -162,9 +152,8 @@ impl TrafficKeys {
         now: Instant,
         activation_delay: Duration,
     ) -> bool {
-        let usable = self
-            .successors(spi)
-            .filter(|it| it.times.will_start() && !it.volume.nearly_exhausted);
+        let usable =
+            self.successors(spi).filter(|it| it.times.will_start() && !it.volume.nearly_exhausted);
         let next = usable
             .min_by_key(|it| it.activation())
             .filter(|it| now >= it.received + activation_delay)

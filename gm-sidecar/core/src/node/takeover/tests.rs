@@ -15,23 +15,14 @@ fn only_an_imminent_switch_of_all_keys_delays_a_takeover() {
         (&[(1, 0, 19), (1, 19, 39)], false),
         (&[], false),
     ] {
-        let keys = keys
-            .iter()
-            .map(|&(association, start, stop)| TrafficKeyReport {
-                association,
-                phase: if start == 0 {
-                    KeyPhase::Active
-                } else {
-                    KeyPhase::Staged
-                },
-                activates_in_seconds: start.into(),
-                stops_in_seconds: stop.into(),
-                ..TrafficKeyReport::default()
-            });
-        let group = GroupReport {
-            traffic_keys: keys.collect(),
-            ..GroupReport::default()
-        };
+        let keys = keys.iter().map(|&(association, start, stop)| TrafficKeyReport {
+            association,
+            phase: if start == 0 { KeyPhase::Active } else { KeyPhase::Staged },
+            activates_in_seconds: start.into(),
+            stops_in_seconds: stop.into(),
+            ..TrafficKeyReport::default()
+        });
+        let group = GroupReport { traffic_keys: keys.collect(), ..GroupReport::default() };
         assert_eq!(is_switching_all_keys(&group), expected, "{group:?}");
     }
 }
@@ -81,20 +72,10 @@ impl Node for Model {
     }
 
     fn status(&self, id: &str) -> Result<Report, String> {
-        let new = self
-            .new_member(id)
-            .filter(|member| member.has_keys)
-            .map(|_| 1);
+        let new = self.new_member(id).filter(|member| member.has_keys).map(|_| 1);
         let registrations = new.or_else(|| self.pods.get(id)?.old).ok_or("no socket")?;
-        let group = GroupReport {
-            registrations,
-            ..GroupReport::default()
-        };
-        Ok(Report {
-            ready: true,
-            groups: vec![group],
-            ..Report::default()
-        })
+        let group = GroupReport { registrations, ..GroupReport::default() };
+        Ok(Report { ready: true, groups: vec![group], ..Report::default() })
     }
 
     fn new_member(&self, id: &str) -> Option<NewMember> {
@@ -108,11 +89,9 @@ impl Model {
             Event::SetKeyServers(is_up) => self.has_key_servers = is_up,
             Event::SetBroken(is_broken) => self.is_broken = is_broken,
             Event::PreviousAgentExits => self.has_previous_agent = false,
-            Event::OldMemberExits(index) => drop(
-                self.pods
-                    .entry(index.to_string())
-                    .and_modify(|pod| pod.old = None),
-            ),
+            Event::OldMemberExits(index) => {
+                drop(self.pods.entry(index.to_string()).and_modify(|pod| pod.old = None))
+            }
             Event::PodDeleted(index) => drop(self.pods.remove(&index.to_string())),
             Event::Tick => {
                 for pod in self.pods.values_mut() {
@@ -148,10 +127,7 @@ impl Model {
                 };
                 pod.new = Some(NewMember::default());
                 if pod.old.is_some() {
-                    assert!(
-                        std::mem::take(&mut pod.has_reregistered),
-                        "pod {id} was not checked"
-                    );
+                    assert!(std::mem::take(&mut pod.has_reregistered), "pod {id} was not checked");
                     self.replaced.insert(id);
                 }
                 let limit = if self.is_in_charge { BATCH_SIZE } else { 1 };
@@ -164,11 +140,8 @@ impl Model {
             }
             TakeoverAction::Report(..) => {}
             TakeoverAction::TakeCharge => {
-                let is_proven = self
-                    .pods
-                    .values()
-                    .flat_map(|pod| &pod.new)
-                    .any(|member| member.is_registered);
+                let is_proven =
+                    self.pods.values().flat_map(|pod| &pod.new).any(|member| member.is_registered);
                 let has_nothing_to_lose = self.pods.values().all(|pod| pod.old.is_none());
                 assert!(is_proven || has_nothing_to_lose || !self.has_previous_agent);
                 assert!(!std::mem::replace(&mut self.is_in_charge, true));

@@ -16,9 +16,7 @@ type Association = (u16, u16);
 
 impl InstalledDataPlane {
     fn keys_of(&self, id: Association) -> impl Iterator<Item = &InstalledSa> {
-        self.by_spi
-            .iter()
-            .filter(move |it| (it.group, it.association) == id)
+        self.by_spi.iter().filter(move |it| (it.group, it.association) == id)
     }
 
     pub(in crate::sad) fn pair_rules(
@@ -29,14 +27,10 @@ impl InstalledDataPlane {
     ) -> impl Iterator<Item = Association> {
         let matches =
             (!self.pair_associations.is_empty()).then(|| self.access_list.all_matches(flow));
-        matches
-            .into_iter()
-            .flatten()
-            .filter(move |(group, number)| {
-                self.pair_associations
-                    .contains(&(usize::from(*group), *number))
-                    && peers.find(self.group_id(*group), peer).is_some()
-            })
+        matches.into_iter().flatten().filter(move |(group, number)| {
+            self.pair_associations.contains(&(usize::from(*group), *number))
+                && peers.find(self.group_id(*group), peer).is_some()
+        })
     }
 
     /// Returns `false` before an SA has switched to pair keys, and after it has switched back.
@@ -46,8 +40,7 @@ impl InstalledDataPlane {
         family: Family,
         now: Instant,
     ) -> bool {
-        self.outbound_sa(group, number, family, now)
-            .is_none_or(|it| it.pairs.is_some())
+        self.outbound_sa(group, number, family, now).is_none_or(|it| it.pairs.is_some())
     }
 
     /// Returns whether a unicast flow with `peer` is accepted only with pair keys.

@@ -151,8 +151,7 @@ impl World {
 
     pub(super) fn deliver(&mut self, from: SocketAddr, datagram: &[u8]) {
         let (now, local) = (self.now, member_address());
-        self.member
-            .handle_datagram(now, 0, local, from, datagram, &mut self.entropy);
+        self.member.handle_datagram(now, 0, local, from, datagram, &mut self.entropy);
     }
 
     pub(super) fn run(&mut self, seconds: u64) {
@@ -213,10 +212,8 @@ impl World {
                 Event::Accepted { handle, .. } => {
                     self.granted += 1;
                     let mut keys = key_download(&self.policy);
-                    keys.sender_ids = Some(gdoi::wire::SenderIds {
-                        bits: 12,
-                        values: vec![self.granted],
-                    });
+                    keys.sender_ids =
+                        Some(gdoi::wire::SenderIds { bits: 12, values: vec![self.granted] });
                     arriving.extend(self.racing_push.take());
                     let last = self.sequence - u32::from(!arriving.is_empty());
                     server.send_keys(handle, &keys, last)
@@ -233,8 +230,5 @@ impl World {
 }
 
 pub(super) fn policy_with_teks(teks: Vec<TekPolicy>) -> GroupPolicy {
-    GroupPolicy {
-        teks,
-        ..GroupPolicy::default()
-    }
+    GroupPolicy { teks, ..GroupPolicy::default() }
 }

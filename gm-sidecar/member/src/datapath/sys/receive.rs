@@ -29,14 +29,8 @@ pub(in crate::datapath) fn receive(socket: RawFd, buffer: &mut [u8]) -> io::Resu
     // SAFETY: all-zero bytes are valid for `sockaddr_storage` and `msghdr`.
     let (mut name, mut message): (libc::sockaddr_storage, libc::msghdr) =
         unsafe { (zeroed(), zeroed()) };
-    let mut control = CmsgBuffer {
-        data: [0; CMSG_BUFFER_LEN],
-        used: CMSG_BUFFER_LEN,
-    };
-    let mut iov = libc::iovec {
-        iov_base: buffer.as_mut_ptr().cast(),
-        iov_len: buffer.len(),
-    };
+    let mut control = CmsgBuffer { data: [0; CMSG_BUFFER_LEN], used: CMSG_BUFFER_LEN };
+    let mut iov = libc::iovec { iov_base: buffer.as_mut_ptr().cast(), iov_len: buffer.len() };
     message.msg_name = (&raw mut name).cast();
     message.msg_namelen = size_of::<libc::sockaddr_storage>() as libc::socklen_t;
     message.msg_iov = &raw mut iov;
@@ -80,9 +74,8 @@ pub(in crate::datapath) fn receive(socket: RawFd, buffer: &mut [u8]) -> io::Resu
                 }
                 (libc::SOL_UDP, libc::UDP_GRO) => {
                     let segment: libc::c_int = std::ptr::read_unaligned(data.cast());
-                    received.segment_size = usize::try_from(segment)
-                        .unwrap_or(length)
-                        .clamp(1, length.max(1));
+                    received.segment_size =
+                        usize::try_from(segment).unwrap_or(length).clamp(1, length.max(1));
                 }
                 _ => {}
             }
@@ -100,11 +93,7 @@ pub(in crate::datapath) fn bind_ipv4_packet_socket(socket: RawFd) -> io::Result<
     let address = ethernet_sockaddr(0, [0; 6]);
     // SAFETY: `address` outlives the call, and the length passed is its size.
     check_syscall(unsafe {
-        libc::bind(
-            socket,
-            (&raw const address).cast(),
-            size_of_val(&address) as libc::socklen_t,
-        )
+        libc::bind(socket, (&raw const address).cast(), size_of_val(&address) as libc::socklen_t)
     })
     .map(drop)
 }
@@ -119,16 +108,11 @@ pub(in crate::datapath) fn receive_batch<'a>(
     lengths: &'a mut [usize],
 ) -> io::Result<&'a [usize]> {
     // SAFETY: all-zero bytes are valid for `iovec` and `mmsghdr`.
-    let (mut iovs, mut messages): (
-        [libc::iovec; MAX_RECV_BATCH],
-        [libc::mmsghdr; MAX_RECV_BATCH],
-    ) = unsafe { (zeroed(), zeroed()) };
+    let (mut iovs, mut messages): ([libc::iovec; MAX_RECV_BATCH], [libc::mmsghdr; MAX_RECV_BATCH]) =
+        unsafe { (zeroed(), zeroed()) };
     let mut count = 0;
-    for ((slot, iov), message) in buffer
-        .chunks_exact_mut(slot_len)
-        .take(lengths.len())
-        .zip(&mut iovs)
-        .zip(&mut messages)
+    for ((slot, iov), message) in
+        buffer.chunks_exact_mut(slot_len).take(lengths.len()).zip(&mut iovs).zip(&mut messages)
     {
         iov.iov_base = slot.as_mut_ptr().cast();
         iov.iov_len = slot.len();
@@ -150,11 +134,7 @@ pub(in crate::datapath) fn receive_batch<'a>(
     let received = usize::try_from(received).map_err(|_| io::Error::last_os_error())?;
     for (length, message) in lengths.iter_mut().zip(&messages).take(received) {
         let is_whole = message.msg_hdr.msg_flags & libc::MSG_TRUNC == 0;
-        *length = if is_whole {
-            message.msg_len as usize
-        } else {
-            0
-        };
+        *length = if is_whole { message.msg_len as usize } else { 0 };
     }
     Ok(lengths.get(..received).unwrap_or_default())
 }

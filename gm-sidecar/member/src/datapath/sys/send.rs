@@ -74,18 +74,13 @@ pub(in crate::datapath) fn send_without_gso(
     segment_size: usize,
 ) -> io::Result<()> {
     let address = socket2::SockAddr::from(to);
-    let mut control = CmsgBuffer::from_options(&SendOptions {
-        segment_size: None,
-        ..*options
-    });
+    let mut control = CmsgBuffer::from_options(&SendOptions { segment_size: None, ..*options });
     for chunk in batch.chunks(segment_size.max(1) * MAX_GSO_SEGMENTS) {
         let mut iovs = [to_iovec(&[]); MAX_GSO_SEGMENTS];
         let count = chunk.len().div_ceil(segment_size.max(1));
         let mut messages = zeroed_messages();
-        for ((message, iov), packet) in messages
-            .iter_mut()
-            .zip(&mut iovs)
-            .zip(chunk.chunks(segment_size.max(1)))
+        for ((message, iov), packet) in
+            messages.iter_mut().zip(&mut iovs).zip(chunk.chunks(segment_size.max(1)))
         {
             *iov = to_iovec(packet);
             message.msg_hdr = build_msghdr(&address, &mut control, iov);
@@ -173,10 +168,7 @@ unsafe fn send_all(socket: RawFd, messages: &mut [libc::mmsghdr]) -> (usize, io:
 }
 
 fn to_iovec(bytes: &[u8]) -> libc::iovec {
-    libc::iovec {
-        iov_base: bytes.as_ptr().cast_mut().cast(),
-        iov_len: bytes.len(),
-    }
+    libc::iovec { iov_base: bytes.as_ptr().cast_mut().cast(), iov_len: bytes.len() }
 }
 
 /// Builds a `msghdr` with raw pointers to the arguments. The arguments must stay alive while the
@@ -200,17 +192,12 @@ fn build_msghdr(
 impl CmsgBuffer {
     /// Encodes `options` as control messages.
     fn from_options(options: &SendOptions) -> Self {
-        let mut control = Self {
-            data: [0; CMSG_BUFFER_LEN],
-            used: 0,
-        };
+        let mut control = Self { data: [0; CMSG_BUFFER_LEN], used: 0 };
         let class = libc::c_int::from(options.traffic_class);
         let hops = libc::c_int::from(options.hop_limit.max(1));
         match options.source {
             IpAddr::V4(source) => {
-                let source = libc::in_addr {
-                    s_addr: u32::from_ne_bytes(source.octets()),
-                };
+                let source = libc::in_addr { s_addr: u32::from_ne_bytes(source.octets()) };
                 control.push(
                     libc::IPPROTO_IP,
                     libc::IP_PKTINFO,
@@ -224,16 +211,11 @@ impl CmsgBuffer {
                 control.push(libc::IPPROTO_IP, libc::IP_TTL, &hops);
             }
             IpAddr::V6(source) => {
-                let source = libc::in6_addr {
-                    s6_addr: source.octets(),
-                };
+                let source = libc::in6_addr { s6_addr: source.octets() };
                 control.push(
                     libc::IPPROTO_IPV6,
                     libc::IPV6_PKTINFO,
-                    &libc::in6_pktinfo {
-                        ipi6_addr: source,
-                        ipi6_ifindex: options.interface,
-                    },
+                    &libc::in6_pktinfo { ipi6_addr: source, ipi6_ifindex: options.interface },
                 );
                 control.push(libc::IPPROTO_IPV6, libc::IPV6_TCLASS, &class);
                 control.push(libc::IPPROTO_IPV6, libc::IPV6_HOPLIMIT, &hops);
@@ -249,16 +231,9 @@ impl CmsgBuffer {
     fn push<T: Copy>(&mut self, level: libc::c_int, kind: libc::c_int, value: &T) {
         let size = size_of::<T>() as libc::c_uint;
         // SAFETY: `CMSG_SPACE` and `CMSG_LEN` are pure arithmetic and access no memory.
-        let (space, length) = unsafe {
-            (
-                libc::CMSG_SPACE(size) as usize,
-                libc::CMSG_LEN(size) as usize,
-            )
-        };
-        assert!(
-            self.used + space <= CMSG_BUFFER_LEN,
-            "control message buffer is too small"
-        );
+        let (space, length) =
+            unsafe { (libc::CMSG_SPACE(size) as usize, libc::CMSG_LEN(size) as usize) };
+        assert!(self.used + space <= CMSG_BUFFER_LEN, "control message buffer is too small");
         // SAFETY: the assertion above keeps the header and the value that follows it within the
         // buffer. The header is aligned because the buffer is aligned and `CMSG_SPACE` rounds
         // `used` up.

@@ -18,14 +18,8 @@ use crate::descriptors::open_tun_device;
 ///
 /// Fails with the OS error, for example if `/dev/net/tun` is missing or the name is in use.
 pub(in crate::datapath) fn open_tun(name: &str, queues: QueueCount) -> io::Result<Vec<OwnedFd>> {
-    let multi_queue = if queues == QueueCount::ONE {
-        0
-    } else {
-        libc::IFF_MULTI_QUEUE
-    };
-    (0..queues.count())
-        .map(|_| open_queue(name, multi_queue))
-        .collect()
+    let multi_queue = if queues == QueueCount::ONE { 0 } else { libc::IFF_MULTI_QUEUE };
+    (0..queues.count()).map(|_| open_queue(name, multi_queue)).collect()
 }
 
 fn open_queue(name: &str, flags: libc::c_int) -> io::Result<OwnedFd> {
@@ -41,11 +35,7 @@ fn open_queue(name: &str, flags: libc::c_int) -> io::Result<OwnedFd> {
     // the call.
     unsafe {
         check_syscall(libc::ioctl(fd.as_raw_fd(), libc::TUNSETIFF as _, &request))?;
-        check_syscall(libc::ioctl(
-            fd.as_raw_fd(),
-            libc::TUNSETVNETHDRSZ as _,
-            &header_length,
-        ))?;
+        check_syscall(libc::ioctl(fd.as_raw_fd(), libc::TUNSETVNETHDRSZ as _, &header_length))?;
     }
     Ok(fd)
 }
@@ -57,27 +47,15 @@ pub(in crate::datapath) fn enable_offloads(fd: &OwnedFd) -> GsoSupport {
     let try_enable = |offload: libc::c_uint| {
         // SAFETY: TUNSETOFFLOAD takes its argument by value.
         unsafe {
-            libc::ioctl(
-                fd.as_raw_fd(),
-                libc::TUNSETOFFLOAD as _,
-                libc::c_ulong::from(offload),
-            ) == 0
+            libc::ioctl(fd.as_raw_fd(), libc::TUNSETOFFLOAD as _, libc::c_ulong::from(offload)) == 0
         }
     };
     // Try UDP segmentation offload first, and fall back to TCP only. UDP offload requires Linux 6.2
     // and must be enabled for IPv4 and IPv6 together.
     if try_enable(tcp | libc::TUN_F_USO4 | libc::TUN_F_USO6) {
-        GsoSupport {
-            tcp: true,
-            udp: true,
-            big_tcp: supports_ipv4_big_tcp(),
-        }
+        GsoSupport { tcp: true, udp: true, big_tcp: supports_ipv4_big_tcp() }
     } else {
-        GsoSupport {
-            tcp: try_enable(tcp),
-            udp: false,
-            big_tcp: false,
-        }
+        GsoSupport { tcp: try_enable(tcp), udp: false, big_tcp: false }
     }
 }
 

@@ -57,24 +57,18 @@ fn an_exhausted_attempt_ends_when_its_server_works_again() {
         // The last SYN leaves after seven seconds, and the attempt times out after fifteen.
         std::fs::write("/proc/sys/net/ipv4/tcp_syn_retries", "3").expect("set");
         let _ = std::fs::write("/proc/sys/net/ipv4/tcp_syn_linear_timeouts", "0");
-        nft(
-            "table ip outage { chain c { type filter hook input priority 0; \
-            tcp dport { 5300, 5301 } ct mark set 0x1000 drop; }; }",
-        );
+        nft("table ip outage { chain c { type filter hook input priority 0; \
+            tcp dport { 5300, 5301 } ct mark set 0x1000 drop; }; }");
         let attempts = [5300, 5301].map(|port| start_attempt("10.244.0.1", port));
         let block_only_old_attempts = "flush chain ip outage c; \
             add rule ip outage c ct mark 0x1000 drop; add rule ip outage c tcp dport 5301 drop";
         nft(block_only_old_attempts);
         let abort = || {
-            pod.runtime
-                .block_on(abort_exhausted_attempts())
-                .expect("aborted");
+            pod.runtime.block_on(abort_exhausted_attempts()).expect("aborted");
             attempts.each_ref().map(take_error)
         };
         assert_eq!(abort(), [None, None], "the attempts may still succeed");
-        wait_until("the last SYNs", || {
-            list_exhausted_attempts().expect("listed").len() == 2
-        });
+        wait_until("the last SYNs", || list_exhausted_attempts().expect("listed").len() == 2);
         assert_eq!(abort(), [ABORTED, None]);
     });
 }

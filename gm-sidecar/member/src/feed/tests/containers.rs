@@ -10,10 +10,7 @@ use crate::test_support::test_netns::Namespace;
 
 fn add_container(pod: &TestPod, masqueraded: &str) -> Namespace {
     let container = Namespace::new();
-    ip(&format!(
-        "link add eth0 up type veth peer docker0 netns {}",
-        pod.own.path()
-    ));
+    ip(&format!("link add eth0 up type veth peer docker0 netns {}", pod.own.path()));
     ip("address add 172.17.0.2/16 dev eth0");
     ip("route add default via 172.17.0.1");
     pod.own.enter();
@@ -52,9 +49,7 @@ fn containers_reach_members_encrypted_from_the_address_of_the_pod() {
 fn a_masqueraded_connection_survives_the_start_of_encryption() {
     in_new_netns(|| {
         let (mut pod, destination) = (TestPod::start(&[]), SocketAddr::from((address(PEER), 53)));
-        let listener = pod
-            .far_away(|| TcpListener::bind(destination))
-            .expect("a server");
+        let listener = pod.far_away(|| TcpListener::bind(destination)).expect("a server");
         add_container(&pod, "oifname != docker0").enter();
         let client = TcpStream::connect(destination).expect("connected");
         let (mut server, source) = listener.accept().expect("accepted");
@@ -65,17 +60,10 @@ fn a_masqueraded_connection_survives_the_start_of_encryption() {
         client.shutdown(Shutdown::Write).expect("closed");
         let (table, reply) = (
             ConntrackTable::tcp().expect("conntrack"),
-            SocketPair {
-                source,
-                destination,
-            }
-            .reversed(),
+            SocketPair { source, destination }.reversed(),
         );
         wait_until("the new entry", || {
-            table
-                .get(reply)
-                .expect("read")
-                .is_some_and(|it| it.mark & TUN_FLOW != 0)
+            table.get(reply).expect("read").is_some_and(|it| it.mark & TUN_FLOW != 0)
         });
         // This pod has no keys, so only plaintext can arrive.
         pod.change(|it| it.steps = [(address(PEER), InboundOnly)].into());

@@ -16,17 +16,11 @@ fn the_next_owner_of_an_address_inherits_neither_its_permission_nor_its_flows() 
         };
         // The member gets no further configuration.
         pod.feed.set_network_policies(
-            Some(NetworkPolicies {
-                ingress: None,
-                egress: Some(vec![allowed]),
-            }),
+            Some(NetworkPolicies { ingress: None, egress: Some(vec![allowed]) }),
             &pod.kernel,
         );
         for (owner, expected) in [(1, Encrypted), (2, Dropped)].repeat(50) {
-            let key = PeerKey {
-                owner: Owner(owner.into()),
-                key: PublicKey([owner; 33]),
-            };
+            let key = PeerKey { owner: Owner(owner.into()), key: PublicKey([owner; 33]) };
             pod.change(|it| it.keys = [(peer.into(), key)].into());
             conntrack::for_each(|it| assert_ne!(it.original.destination, Some(peer)))
                 .expect("listed");

@@ -60,18 +60,12 @@ fn connections_follow_the_endpoints_and_small_changes_keep_the_table() {
             pod.set_endpoints(Tcp, Some("10.96.0.7"), endpoints);
             let counts = distribution(&listener, "10.96.0.7");
             assert!(
-                counts
-                    .keys()
-                    .copied()
-                    .eq(endpoints.iter().map(|it| endpoint(*it))),
+                counts.keys().copied().eq(endpoints.iter().map(|it| endpoint(*it))),
                 "{counts:?}"
             );
         }
         assert_ne!(table_handle(), first, "17 endpoints need more rules");
-        assert_eq!(
-            distribution(&listener, "192.0.2.1"),
-            [(endpoint(9), 400)].into()
-        );
+        assert_eq!(distribution(&listener, "192.0.2.1"), [(endpoint(9), 400)].into());
 
         pod.set_endpoints(Tcp, Some("10.96.0.7"), &[]);
         let refused = TcpStream::connect(("10.96.0.7", 53)).expect_err("no endpoints");
@@ -86,9 +80,7 @@ fn endpoint_removal_moves_udp_flow_and_keeps_tcp_connection() {
         let mut pod = TestPod::start(&[]);
         let [removed, replacement] = [3, 4].map(|last| {
             let server = UdpSocket::bind(endpoint(last)).expect("a server");
-            server
-                .set_read_timeout(Some(Duration::from_secs(30)))
-                .expect("set");
+            server.set_read_timeout(Some(Duration::from_secs(30))).expect("set");
             server
         });
         let listener = TcpListener::bind(endpoint(3)).expect("a server");
@@ -146,9 +138,7 @@ fn an_unanswered_attempt_moves_when_its_endpoint_is_removed() {
             let service = (address(SERVICE), 53).into();
             let attempt =
                 scope.spawn(move || TcpStream::connect_timeout(&service, Duration::from_secs(20)));
-            wait_until("the attempt", || {
-                pod.feed.forget_attempts_to_removed_endpoints()
-            });
+            wait_until("the attempt", || pod.feed.forget_attempts_to_removed_endpoints());
             pod.set_endpoints(Tcp, Some(SERVICE), &[2]);
             pod.feed.forget_attempts_to_removed_endpoints();
             attempt.join().expect("no panic").expect("connected");

@@ -34,9 +34,7 @@ fn a_routing_rule_that_covers_a_member_makes_an_encrypting_pod_unready() {
         assert_eq!(peer, Some(address(PEER)));
 
         ip("rule del pref 99");
-        wait_until("the cause is gone", || {
-            pod.kernel.status().cut_off.is_none()
-        });
+        wait_until("the cause is gone", || pod.kernel.status().cut_off.is_none());
     });
 }
 
@@ -82,10 +80,7 @@ fn dropped_decrypted_packets_count_only_if_the_rules_depend_on_the_interface() {
     for (rules, is_cut_off) in [
         ("iifname \"eth0\" accept", true),
         ("iifname \"lo\" accept\ntcp dport 80 accept", false),
-        (
-            "iifname { \"eth0\", \"getvpn0\" } tcp dport 80 accept",
-            false,
-        ),
+        ("iifname { \"eth0\", \"getvpn0\" } tcp dport 80 accept", false),
     ] {
         let cause = describe(Stage::DecryptedIn, rules, "getvpn0");
         assert_eq!(cause.is_some(), is_cut_off, "{rules}");

@@ -83,11 +83,7 @@ impl ConntrackTuple {
 pub(crate) fn raise_close_wait_timeout(seconds: u32) -> io::Result<()> {
     const SYSCTL: &str = "/proc/sys/net/netfilter/nf_conntrack_tcp_timeout_close_wait";
     let current = std::fs::read_to_string(SYSCTL).unwrap_or_default();
-    if current
-        .trim()
-        .parse()
-        .is_ok_and(|current: u32| current >= seconds)
-    {
+    if current.trim().parse().is_ok_and(|current: u32| current >= seconds) {
         return Ok(());
     }
     // `/proc/sys` is read-only in most containers, and some kernels lack the netlink interface.
@@ -109,10 +105,7 @@ fn set_close_wait_timeout(seconds: u32) -> io::Result<()> {
         subsys: (libc::NFNL_SUBSYS_CTNETLINK_TIMEOUT as u8).into(),
         message_type: IPCTNL_MSG_TIMEOUT_DEFAULT_SET,
         attributes: vec![
-            DefaultNla::new(
-                CTA_TIMEOUT_L3PROTO,
-                (libc::AF_INET as u16).to_be_bytes().into(),
-            ),
+            DefaultNla::new(CTA_TIMEOUT_L3PROTO, (libc::AF_INET as u16).to_be_bytes().into()),
             DefaultNla::new(CTA_TIMEOUT_L4PROTO, vec![libc::IPPROTO_TCP as u8]),
             DefaultNla::new(CTA_TIMEOUT_DATA | NLA_F_NESTED, timeouts),
         ],
@@ -134,10 +127,7 @@ pub(crate) fn clear_mark(
 ) -> io::Result<usize> {
     let clear = |mut key: Vec<_>| {
         let mask = DefaultNla::new(CTA_MARK_MASK, bits.to_be_bytes().into());
-        key.extend([
-            ConntrackAttribute::CtaMark(0),
-            ConntrackAttribute::Other(mask),
-        ]);
+        key.extend([ConntrackAttribute::CtaMark(0), ConntrackAttribute::Other(mask)]);
         ConntrackMessage::New(key)
     };
     change_matching(|entry| entry.mark & bits != 0 && matches(entry), clear)
@@ -158,9 +148,7 @@ pub(super) fn for_each_in(
 ) -> io::Result<()> {
     let dump = ConntrackMessage::Get(Vec::new());
     send(socket, NetfilterProtoFamily::Unspec, dump, NLM_F_DUMP)?;
-    receive(socket, |message| {
-        parse_entry(message).into_iter().for_each(&mut visit)
-    })
+    receive(socket, |message| parse_entry(message).into_iter().for_each(&mut visit))
 }
 
 fn change_matching(

@@ -108,10 +108,7 @@ impl TrackedFlow {
 
     /// Returns whether the TCP connection has ended.
     pub(crate) fn is_closed(&self) -> bool {
-        matches!(
-            self.tcp_state,
-            Some(TCP_CONNTRACK_TIME_WAIT | TCP_CONNTRACK_CLOSE)
-        )
+        matches!(self.tcp_state, Some(TCP_CONNTRACK_TIME_WAIT | TCP_CONNTRACK_CLOSE))
     }
 
     fn decode(attributes: Vec<Attribute>) -> Option<Self> {
@@ -180,8 +177,7 @@ impl ConntrackTable {
     }
 
     pub(crate) fn remove(&self, connection: SocketPair) -> io::Result<()> {
-        self.request(ConntrackMessage::Delete, connection, Vec::new(), 0)
-            .map(drop)
+        self.request(ConntrackMessage::Delete, connection, Vec::new(), 0).map(drop)
     }
 
     /// Disables conntrack's TCP sequence number checks for `connection`, if it is tracked.
@@ -207,12 +203,7 @@ impl ConntrackTable {
     /// Replaces an entry by one with the same addresses, mark and TCP state.
     pub(crate) fn recreate(&self, entry: &TrackedFlow) -> io::Result<()> {
         self.remove(entry.original)?;
-        self.create(
-            entry.original,
-            entry.translated,
-            entry.tcp_state,
-            Some(entry.mark),
-        )
+        self.create(entry.original, entry.translated, entry.tcp_state, Some(entry.mark))
     }
 
     fn create(
@@ -236,8 +227,7 @@ impl ConntrackTable {
             attributes.push(build_nat_attribute(CTA_NAT_SRC, translated.source));
             attributes.push(build_nat_attribute(CTA_NAT_DST, translated.destination));
         }
-        self.request(ConntrackMessage::New, original, attributes, NLM_F_CREATE)
-            .map(drop)
+        self.request(ConntrackMessage::New, original, attributes, NLM_F_CREATE).map(drop)
     }
 
     fn request(
@@ -274,10 +264,8 @@ fn build_tcp_be_liberal_attribute(state: Option<u8>) -> Attribute {
     // flags byte followed by a mask byte, so the bit is set in both.
     let flags =
         |kind| ProtoInfoTCP::Other(DefaultNla::new(kind, vec![IP_CT_TCP_FLAG_BE_LIBERAL; 2]));
-    let mut fields = vec![
-        flags(CTA_PROTOINFO_TCP_FLAGS_ORIGINAL),
-        flags(CTA_PROTOINFO_TCP_FLAGS_REPLY),
-    ];
+    let mut fields =
+        vec![flags(CTA_PROTOINFO_TCP_FLAGS_ORIGINAL), flags(CTA_PROTOINFO_TCP_FLAGS_REPLY)];
     fields.extend(state.map(ProtoInfoTCP::State));
     Attribute::CtaProtoInfo(vec![ProtoInfo::TCP(fields)])
 }

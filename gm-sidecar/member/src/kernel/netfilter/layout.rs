@@ -89,10 +89,7 @@ impl TableId {
             Self::TunFrames => "_device_frames",
             Self::FastPath => "_esp",
         };
-        TableName {
-            family: self.family(),
-            name: [TABLE_PREFIX, member, suffix].concat(),
-        }
+        TableName { family: self.family(), name: [TABLE_PREFIX, member, suffix].concat() }
     }
 
     /// Returns the table of `member` that has this name.
@@ -215,10 +212,7 @@ impl Hook {
 impl fmt::Display for Hook {
     fn fmt(&self, formatter: &mut fmt::Formatter<'_>) -> fmt::Result {
         let Self(kind, hook, priority) = self;
-        write!(
-            formatter,
-            "type {kind} hook {hook} priority {priority}; policy accept;"
-        )
+        write!(formatter, "type {kind} hook {hook} priority {priority}; policy accept;")
     }
 }
 
@@ -239,21 +233,12 @@ pub struct Mark {
 impl Mark {
     /// The mark of packets to or from member pods. Pods always use the default marks, so no other
     /// mark has this value.
-    pub(crate) const MEMBER: Self = Self {
-        value: 0x4b,
-        mask: DEFAULT_MARK_MASK,
-    };
+    pub(crate) const MEMBER: Self = Self { value: 0x4b, mask: DEFAULT_MARK_MASK };
 
     /// Accompanies [`Tag::DECRYPTED`], because the kernel resets the priority of what it forwards.
-    pub(crate) const DECRYPTED: Self = Self {
-        value: 0x4c,
-        ..Self::MEMBER
-    };
+    pub(crate) const DECRYPTED: Self = Self { value: 0x4c, ..Self::MEMBER };
     /// The mark of packets that the firewall has accepted only because of [`Tag::REDIRECTED`].
-    pub(crate) const REDIRECTED: Self = Self {
-        value: 0x4d,
-        ..Self::MEMBER
-    };
+    pub(crate) const REDIRECTED: Self = Self { value: 0x4d, ..Self::MEMBER };
 
     /// Returns the mark of the member's own sockets (`0x47`), given `network.mark` if it is set.
     /// The following marks derive from it.
@@ -303,11 +288,7 @@ impl Mark {
 
 impl fmt::Display for Mark {
     fn fmt(&self, formatter: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(
-            formatter,
-            "meta mark & {:#x} == {:#x}",
-            self.mask, self.value
-        )
+        write!(formatter, "meta mark & {:#x} == {:#x}", self.mask, self.value)
     }
 }
 

@@ -65,19 +65,13 @@ impl ListedElement {
     /// Decodes a key that has an address, a protocol and a port.
     pub(crate) fn flow(&self) -> Option<(IpAddr, u8, u16)> {
         let (address, &[protocol, _, _, _, high, low, _, _]) = self.key.split_last_chunk()?;
-        Some((
-            parse_address(address)?,
-            protocol,
-            u16::from_be_bytes([high, low]),
-        ))
+        Some((parse_address(address)?, protocol, u16::from_be_bytes([high, low])))
     }
 }
 
 fn parse_address(bytes: &[u8]) -> Option<IpAddr> {
     let version_4 = <[u8; 4]>::try_from(bytes).map(IpAddr::from);
-    version_4
-        .or_else(|_| <[u8; 16]>::try_from(bytes).map(IpAddr::from))
-        .ok()
+    version_4.or_else(|_| <[u8; 16]>::try_from(bytes).map(IpAddr::from)).ok()
 }
 
 pub(crate) struct Message {
@@ -119,32 +113,20 @@ pub(crate) fn list_counters(socket: &Socket) -> io::Result<Vec<Message>> {
 /// Returns the ruleset's generation, which each transaction increments.
 pub(crate) fn read_generation(socket: &Socket) -> io::Result<u32> {
     let response = request(socket, libc::NFT_MSG_GETGEN, NLM_F_ACK)?;
-    let id = response
-        .first()
-        .and_then(|it| it.attribute(NFTA_GEN_ID)?.try_into().ok());
-    id.map(u32::from_be_bytes)
-        .ok_or_else(|| io::ErrorKind::InvalidData.into())
+    let id = response.first().and_then(|it| it.attribute(NFTA_GEN_ID)?.try_into().ok());
+    id.map(u32::from_be_bytes).ok_or_else(|| io::ErrorKind::InvalidData.into())
 }
 
 fn request(socket: &Socket, kind: c_int, flags: u16) -> io::Result<Vec<Message>> {
     let (payload, mut responses) = (vec![0; NFGENMSG_LEN], Vec::new());
-    netlink::send(
-        socket,
-        Message {
-            kind,
-            port: 0,
-            payload,
-        },
-        flags,
-    )?;
+    netlink::send(socket, Message { kind, port: 0, payload }, flags)?;
     netlink::receive(socket, |response| responses.push(response))?;
     Ok(responses)
 }
 
 impl Message {
     pub(crate) fn table(&self) -> Option<&str> {
-        self.text(NFTA_TABLE_NAME)
-            .filter(|_| self.kind != libc::NFT_MSG_NEWGEN)
+        self.text(NFTA_TABLE_NAME).filter(|_| self.kind != libc::NFT_MSG_NEWGEN)
     }
 
     /// Returns the family of the table, as `nft` calls it.
@@ -179,29 +161,19 @@ impl Message {
     }
 
     pub(crate) fn elements(&self) -> impl Iterator<Item = ListedElement> {
-        let list = self
-            .attribute(NFTA_SET_ELEM_LIST_ELEMENTS)
-            .unwrap_or_default();
-        NlasIterator::new(list)
-            .map_while(Result::ok)
-            .filter_map(|element| {
-                let find = |path: &[u16]| {
-                    path.iter()
-                        .copied()
-                        .try_fold(element.value(), find_attribute)
-                };
-                let number = |path| {
-                    find(path)
-                        .and_then(|it| it.try_into().ok())
-                        .map_or(0, u64::from_be_bytes)
-                };
-                Some(ListedElement {
-                    key: find(&[NFTA_SET_ELEM_KEY, NFTA_DATA_VALUE])?.to_vec(),
-                    expires_in: Duration::from_millis(number(&[NFTA_SET_ELEM_EXPIRATION])),
-                    bytes: number(&[NFTA_SET_ELEM_EXPR, NFTA_EXPR_DATA, NFTA_COUNTER_BYTES]),
-                    packets: number(&[NFTA_SET_ELEM_EXPR, NFTA_EXPR_DATA, NFTA_COUNTER_PACKETS]),
-                })
+        let list = self.attribute(NFTA_SET_ELEM_LIST_ELEMENTS).unwrap_or_default();
+        NlasIterator::new(list).map_while(Result::ok).filter_map(|element| {
+            let find =
+                |path: &[u16]| path.iter().copied().try_fold(element.value(), find_attribute);
+            let number =
+                |path| find(path).and_then(|it| it.try_into().ok()).map_or(0, u64::from_be_bytes);
+            Some(ListedElement {
+                key: find(&[NFTA_SET_ELEM_KEY, NFTA_DATA_VALUE])?.to_vec(),
+                expires_in: Duration::from_millis(number(&[NFTA_SET_ELEM_EXPIRATION])),
+                bytes: number(&[NFTA_SET_ELEM_EXPR, NFTA_EXPR_DATA, NFTA_COUNTER_BYTES]),
+                packets: number(&[NFTA_SET_ELEM_EXPR, NFTA_EXPR_DATA, NFTA_COUNTER_PACKETS]),
             })
+        })
     }
 
     /// Returns the name and packet count of a counter.

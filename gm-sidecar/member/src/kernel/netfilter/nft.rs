@@ -40,11 +40,7 @@ pub(crate) fn remove_table(table: &TableName) -> Result<(), FirewallError> {
 
 /// Atomically replaces a table with one that has the declarations and chains in `body`.
 pub(crate) fn replace_table(table: &TableName, body: &str) -> Result<(), FirewallError> {
-    apply_nft_script(&format!(
-        "{}table {table} {{\n{body}}}\n",
-        format_deletion(table)
-    ))
-    .map(drop)
+    apply_nft_script(&format!("{}table {table} {{\n{body}}}\n", format_deletion(table))).map(drop)
 }
 
 /// Returns commands that delete a table. They declare it first, so it need not exist.

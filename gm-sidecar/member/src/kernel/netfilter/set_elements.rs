@@ -110,9 +110,7 @@ impl SetElementBatch {
         old: &Arc<BTreeSet<IpAddr>>,
         new: &Arc<BTreeSet<IpAddr>>,
     ) {
-        self.diff(old, new, |it| {
-            (set_for_address(name, *it), vec![ElementField::Address(*it)])
-        });
+        self.diff(old, new, |it| (set_for_address(name, *it), vec![ElementField::Address(*it)]));
     }
 
     pub(crate) fn is_empty(&self) -> bool {
@@ -129,9 +127,7 @@ impl SetElementBatch {
             groups.entry(group).or_default().push(change);
             *earlier_changes += 1;
         }
-        groups
-            .into_iter()
-            .map(|((_, adds, set), changes)| (adds, set, changes))
+        groups.into_iter().map(|((_, adds, set), changes)| (adds, set, changes))
     }
 
     /// Builds the batch's netlink messages, each with its flags.
@@ -250,9 +246,7 @@ pub(crate) struct SetElementClient(Option<Socket>);
 impl SetElementClient {
     /// Applies the batches in one transaction. Fails if they exceed the socket buffer.
     pub(crate) fn commit(&mut self, batches: &[(&TableName, &SetElementBatch)]) -> io::Result<()> {
-        let messages = batches
-            .iter()
-            .flat_map(|(table, it)| it.to_netlink_messages(table));
+        let messages = batches.iter().flat_map(|(table, it)| it.to_netlink_messages(table));
         self.transact(messages.collect())
     }
 
@@ -261,9 +255,8 @@ impl SetElementClient {
     /// `nft` could not do that beside the sets of a later version; see `nft::run_script`.
     pub(crate) fn delete_tables(&mut self, tables: &[TableName]) -> io::Result<()> {
         let messages = tables.iter().flat_map(|table| {
-            let named = || TableMessage {
-                attributes: vec![TableAttribute::Name(table.name.clone())],
-            };
+            let named =
+                || TableMessage { attributes: vec![TableAttribute::Name(table.name.clone())] };
             [
                 (NfTablesMessage::NewTable(named()), NLM_F_CREATE),
                 (NfTablesMessage::DeleteTable(named()), 0),
@@ -336,18 +329,14 @@ impl SetElementClient {
     ) -> io::Result<Vec<ListedElement>> {
         let socket = self.0.take().map_or_else(super::connect, Ok)?;
         let is_lookup = only.is_some();
-        let mut attributes = vec![
-            SetElementList::Table(table.name.clone()),
-            SetElementList::Set(set),
-        ];
+        let mut attributes =
+            vec![SetElementList::Table(table.name.clone()), SetElementList::Set(set)];
         attributes.extend(only.map(SetElementList::Elements));
         let request = NfTablesMessage::GetSetElement(SetElementMessage { attributes });
         let flags = if is_lookup { NLM_F_ACK } else { NLM_F_DUMP };
         super::send(&socket, table.family.into(), request, flags)?;
         let mut found = Vec::new();
-        match netlink::receive(&socket, |response: Message| {
-            found.extend(response.elements())
-        }) {
+        match netlink::receive(&socket, |response: Message| found.extend(response.elements())) {
             Err(error) if is_lookup && error.kind() == io::ErrorKind::NotFound => {}
             result => result?,
         }

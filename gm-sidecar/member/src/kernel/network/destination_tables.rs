@@ -56,10 +56,8 @@ impl RoutingPlan {
     ) -> Self {
         let first = tunnel_table.saturating_add(2 + parity as u32);
         let mut tables = (first..).step_by(2);
-        let (list, by_source) = (
-            std::mem::take(&mut self.rules),
-            std::mem::take(&mut self.by_source),
-        );
+        let (list, by_source) =
+            (std::mem::take(&mut self.rules), std::mem::take(&mut self.by_source));
         let mut compacted = Vec::new();
         for family in [Family::V4, Family::V6] {
             let mut compact_family = |list: &[RoutingRule]| {
@@ -107,9 +105,8 @@ impl RoutingPlan {
         let mut remaining = list.len();
         for same in list.chunk_by_mut(|one, next| one.table == next.table) {
             let mut same_source: HashMap<Option<IpNet>, usize> = HashMap::new();
-            for source in same
-                .iter()
-                .filter_map(|rule| rule.source_prefix_if_mergeable(tunnel_table))
+            for source in
+                same.iter().filter_map(|rule| rule.source_prefix_if_mergeable(tunnel_table))
             {
                 *same_source.entry(source).or_default() += 1;
             }
@@ -126,9 +123,8 @@ impl RoutingPlan {
                 };
                 (rank, source)
             });
-            previous_source = same
-                .last()
-                .and_then(|rule| rule.source_prefix_if_mergeable(tunnel_table));
+            previous_source =
+                same.last().and_then(|rule| rule.source_prefix_if_mergeable(tunnel_table));
         }
         let mut compacted = Vec::new();
         let mut rest = list.as_slice();
@@ -140,9 +136,7 @@ impl RoutingPlan {
             let (run, after) = rest.split_at(same_source.count().max(1));
             let matched_later = |network: IpNet| {
                 has_later_rules
-                    || after
-                        .iter()
-                        .any(|rule| rule.table == tunnel_table && rule.overlaps(network))
+                    || after.iter().any(|rule| rule.table == tunnel_table && rule.overlaps(network))
             };
             if run.len() > 1
                 && let Some(table) = tables.next()
@@ -231,8 +225,7 @@ impl RoutingRule {
     }
 
     fn destination_prefix(&self) -> IpNet {
-        self.destination
-            .unwrap_or_else(|| default_route_prefix(self.family))
+        self.destination.unwrap_or_else(|| default_route_prefix(self.family))
     }
 
     /// Returns whether the rule's destination overlaps `network`.
@@ -246,12 +239,8 @@ mod tests {
     use super::*;
 
     const TUNNEL: u32 = 7848;
-    const NETWORKS: [Option<&str>; 4] = [
-        None,
-        Some("10.0.0.0/8"),
-        Some("10.1.0.0/16"),
-        Some("10.2.0.0/16"),
-    ];
+    const NETWORKS: [Option<&str>; 4] =
+        [None, Some("10.0.0.0/8"), Some("10.1.0.0/16"), Some("10.2.0.0/16")];
     const DESTINATIONS: [&str; 4] = ["192.0.2.1", "10.0.0.1", "10.1.0.1", "10.2.0.1"];
     const TCP: u8 = 6;
 
@@ -269,25 +258,18 @@ mod tests {
             .filter(|rule| rule.table == TUNNEL)
             .map(|rule| Route {
                 table: TUNNEL,
-                destination: rule
-                    .destination
-                    .unwrap_or_else(|| default_route_prefix(Family::V4)),
+                destination: rule.destination.unwrap_or_else(|| default_route_prefix(Family::V4)),
                 kind: RouteKind::Tunnel,
                 preferred_source: None,
             })
             .collect();
-        RoutingPlan {
-            rules,
-            routes,
-            ..RoutingPlan::default()
-        }
+        RoutingPlan { rules, routes, ..RoutingPlan::default() }
     }
 
     /// Simulates the kernel's route lookup and returns whether the packet enters the TUN device.
     fn routes_to_tun(plan: &RoutingPlan, destination: IpAddr, protocol: u8) -> bool {
         let matching = plan.rules.iter().filter(|rule| {
-            rule.destination
-                .is_none_or(|network| network.contains(&destination))
+            rule.destination.is_none_or(|network| network.contains(&destination))
                 && rule.protocol.is_none_or(|expected| expected == protocol)
         });
         for rule in matching {
@@ -333,9 +315,7 @@ mod tests {
         }
         for list in lists {
             let before = plan(list);
-            let after = before
-                .clone()
-                .merge_rules_into_tables(TUNNEL, TableParity::Even, false);
+            let after = before.clone().merge_rules_into_tables(TUNNEL, TableParity::Even, false);
             for destination in DESTINATIONS.map(|text| text.parse().expect("address")) {
                 for protocol in [TCP, 17] {
                     assert_eq!(
@@ -350,9 +330,8 @@ mod tests {
 
     #[test]
     fn a_thousand_networks_are_one_rule_and_two_plans_share_no_table() {
-        let networks: Vec<String> = (0..1000)
-            .map(|number| format!("10.{}.{}.0/24", number / 250, number % 250))
-            .collect();
+        let networks: Vec<String> =
+            (0..1000).map(|number| format!("10.{}.{}.0/24", number / 250, number % 250)).collect();
         let list: Vec<RoutingRule> = networks
             .iter()
             .zip([MAIN_TABLE_ID, TUNNEL].into_iter().cycle())
@@ -377,9 +356,7 @@ mod tests {
                 [rule(Some(network), None, TUNNEL), back]
             })
             .collect();
-        let rules = plan(list)
-            .merge_rules_into_tables(TUNNEL, TableParity::Even, false)
-            .rules;
+        let rules = plan(list).merge_rules_into_tables(TUNNEL, TableParity::Even, false).rules;
         assert_eq!(rules.iter().filter(|rule| rule.source.is_none()).count(), 1);
         assert_eq!(rules.len(), 4);
     }
@@ -415,9 +392,7 @@ mod tests {
     fn single_rule_is_unchanged() {
         let before = plan(vec![rule(None, None, TUNNEL)]);
         assert_eq!(
-            before
-                .clone()
-                .merge_rules_into_tables(TUNNEL, TableParity::Even, false),
+            before.clone().merge_rules_into_tables(TUNNEL, TableParity::Even, false),
             before
         );
     }

@@ -38,10 +38,7 @@ impl EgressMap {
         let mut enclosing: Vec<EgressRoute> = Vec::new();
         let mut boundaries = Vec::new();
         for route in routes {
-            while enclosing
-                .last()
-                .is_some_and(|outer| !outer.network.contains(&route.network))
-            {
+            while enclosing.last().is_some_and(|outer| !outer.network.contains(&route.network)) {
                 enclosing.pop();
             }
             if route.unprotected != enclosing.last().is_some_and(|outer| outer.unprotected) {
@@ -77,15 +74,13 @@ mod tests {
     }
 
     fn egress_map(routes: &[(&str, u32, bool)]) -> EgressMap {
-        let routes = routes
-            .iter()
-            .map(|(text, metric, unprotected)| EgressRoute {
-                source: None,
-                masquerade_source: None,
-                network: network(text),
-                metric: *metric,
-                unprotected: *unprotected,
-            });
+        let routes = routes.iter().map(|(text, metric, unprotected)| EgressRoute {
+            source: None,
+            masquerade_source: None,
+            network: network(text),
+            metric: *metric,
+            unprotected: *unprotected,
+        });
         EgressMap::new(routes.collect())
     }
 
@@ -117,12 +112,6 @@ mod tests {
     fn default_route_classifies_remaining_prefixes() {
         let map = egress_map(&[("0.0.0.0/0", 0, true), ("10.9.0.0/16", 0, false)]);
         let all: Vec<_> = map.classify_subnets(network("10.0.0.0/8")).collect();
-        assert_eq!(
-            all,
-            [
-                (network("10.0.0.0/8"), true),
-                (network("10.9.0.0/16"), false)
-            ]
-        );
+        assert_eq!(all, [(network("10.0.0.0/8"), true), (network("10.9.0.0/16"), false)]);
     }
 }

@@ -39,11 +39,7 @@ pub enum NetworkError {
     #[error(
         "routing rule {preference} overrides getvpn's rules, so protected traffic to {destination} bypasses encryption and is dropped; give the rule a preference above {end}, or lower `network.rulePreference`"
     )]
-    OverridingRule {
-        preference: u32,
-        destination: ipnet::IpNet,
-        end: u32,
-    },
+    OverridingRule { preference: u32, destination: ipnet::IpNet, end: u32 },
     #[error(
         "the host's route to {0} wrongly uses getvpn's TUN device; recreate the route with an explicit `dev INTERFACE`"
     )]

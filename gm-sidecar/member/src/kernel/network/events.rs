@@ -63,9 +63,7 @@ impl NetworkEvents {
 
     /// Returns the time at which the rate limit next allows checking the network configuration.
     fn next_check_at(&self) -> Instant {
-        self.replenished_at
-            .checked_sub(RATE_LIMIT_BURST)
-            .unwrap_or(self.replenished_at)
+        self.replenished_at.checked_sub(RATE_LIMIT_BURST).unwrap_or(self.replenished_at)
     }
 
     /// Discards all pending events and returns whether there were any.

@@ -30,11 +30,7 @@ impl RoutingManager {
     /// avoids the preferences and table IDs in `previous`.
     pub fn take_over_routing(&mut self, previous: RoutingIdsInUse) {
         self.first_preference = previous.first_preference;
-        self.table_parity = if previous.odd_tables {
-            TableParity::Odd
-        } else {
-            TableParity::Even
-        };
+        self.table_parity = if previous.odd_tables { TableParity::Odd } else { TableParity::Even };
         (self.may_have_stale_routing, self.taking_over) = (false, true);
     }
 }

@@ -55,10 +55,7 @@ impl HostRoutes {
             .clone()
             .filter(|route| route.network.contains(&rule.destination))
             .max_by_key(|route| (route.network.prefix_len(), std::cmp::Reverse(route.metric)))
-            .map(|route| EgressRoute {
-                network: rule.destination,
-                ..*route
-            });
+            .map(|route| EgressRoute { network: rule.destination, ..*route });
         let inside = routes.filter(|route| {
             route.network != rule.destination && rule.destination.contains(&route.network)
         });
@@ -66,9 +63,7 @@ impl HostRoutes {
     }
 
     fn rules_for_any_source(&self) -> impl Iterator<Item = &HostRule> {
-        self.rules
-            .iter()
-            .filter(|rule| rule.source.prefix_len() == 0)
+        self.rules.iter().filter(|rule| rule.source.prefix_len() == 0)
     }
 
     /// Flattens the host's routing tables into one list. Omits a route if an earlier routing rule
@@ -76,20 +71,15 @@ impl HostRoutes {
     pub(super) fn effective_routes(&self) -> Vec<EgressRoute> {
         let mut effective: Vec<EgressRoute> = Vec::new();
         for rule in self.rules_for_any_source() {
-            let mut routes: Vec<_> = self
-                .routes_for_rule(rule)
-                .filter(|route| !is_full_tunnel(rule, route))
-                .collect();
+            let mut routes: Vec<_> =
+                self.routes_for_rule(rule).filter(|route| !is_full_tunnel(rule, route)).collect();
             if routes.is_empty() {
                 continue;
             }
             let is_same_family =
                 |network: &IpNet| network.addr().is_ipv4() == rule.source.addr().is_ipv4();
-            let earlier: HashSet<IpNet> = effective
-                .iter()
-                .map(|route| route.network)
-                .filter(is_same_family)
-                .collect();
+            let earlier: HashSet<IpNet> =
+                effective.iter().map(|route| route.network).filter(is_same_family).collect();
             routes.retain(|route| {
                 earlier.is_empty() || !supernets(route.network).any(|it| earlier.contains(&it))
             });
@@ -102,9 +92,7 @@ impl HostRoutes {
     /// traffic.
     pub(super) fn has_full_tunnel(&self) -> bool {
         self.rules_for_any_source().any(|rule| {
-            self.routes_for_rule(rule)
-                .next()
-                .is_some_and(|route| is_full_tunnel(rule, &route))
+            self.routes_for_rule(rule).next().is_some_and(|route| is_full_tunnel(rule, &route))
         })
     }
 
@@ -114,20 +102,14 @@ impl HostRoutes {
     /// A rule overrides them if it is evaluated earlier and routes packets through a protected
     /// interface. The result has one entry per rule and destination.
     pub(super) fn overriding_rules(&self, preference: u32) -> Vec<HostRule> {
-        let earlier = self
-            .rules
-            .iter()
-            .filter(|rule| rule.preference < preference);
+        let earlier = self.rules.iter().filter(|rule| rule.preference < preference);
         earlier
             .flat_map(|rule| {
                 let routes = self
                     .routes_for_rule(rule)
                     .filter(|route| !route.unprotected)
                     .take(MAX_CONFLICT_CHECK_ROUTES);
-                routes.map(|route| HostRule {
-                    destination: route.network,
-                    ..*rule
-                })
+                routes.map(|route| HostRule { destination: route.network, ..*rule })
             })
             .collect()
     }

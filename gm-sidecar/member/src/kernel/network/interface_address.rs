@@ -111,9 +111,6 @@ mod tests {
         let mut link = address_message("192.0.2.2", AddressHeaderFlags::Permanent);
         let ours = ip("192.0.2.1");
         link.attributes.push(AddressAttribute::Local(ours));
-        assert_eq!(
-            select_source_address(&[link], ip("198.51.100.1")),
-            Some(ours)
-        );
+        assert_eq!(select_source_address(&[link], ip("198.51.100.1")), Some(ours));
     }
 }

@@ -29,11 +29,8 @@ impl RoutingManager {
         }
         let indices = self.interface_indices().await?;
         for route in self.kernel.main_routes().await? {
-            if let RouteKind::Via(NextHop {
-                device,
-                mtu: Some(mtu @ MIN_ROUTE_MTU..),
-                ..
-            }) = route.kind
+            if let RouteKind::Via(NextHop { device, mtu: Some(mtu @ MIN_ROUTE_MTU..), .. }) =
+                route.kind
                 && route.destination.prefix_len() == 0
                 && indices.contains(&device)
             {
@@ -93,18 +90,11 @@ impl RoutingManager {
         from: Option<&str>,
     ) -> Result<IpAddr, NetworkError> {
         let Some(interface) = from else {
-            return self
-                .kernel
-                .source_address_for(remote, self.params.mark.value)
-                .await;
+            return self.kernel.source_address_for(remote, self.params.mark.value).await;
         };
         let known = self.kernel.interface_addresses(interface).await?;
-        interface_address::select_source_address(&known, remote).ok_or_else(|| {
-            NetworkError::NoAddress {
-                interface: interface.to_owned(),
-                remote,
-            }
-        })
+        interface_address::select_source_address(&known, remote)
+            .ok_or_else(|| NetworkError::NoAddress { interface: interface.to_owned(), remote })
     }
 
     /// Returns the addresses of the protected interfaces and whether the host forwards packets, as
@@ -138,8 +128,7 @@ impl RoutingManager {
         }
         let mut rules = self.overriding_rules().iter();
         match rules.find(|rule| {
-            plan.outbound_rules()
-                .any(|(protect, selector)| protect && rule.overlaps(selector))
+            plan.outbound_rules().any(|(protect, selector)| protect && rule.overlaps(selector))
         }) {
             Some(rule) => Err(NetworkError::OverridingRule {
                 preference: rule.preference,

@@ -49,10 +49,7 @@ pub(super) fn combine_rule_lists(
             .to_vec(),
     };
     if translated_mark.is_some() {
-        let translated = RoutingRule {
-            mark: translated_mark,
-            ..goto(None, joined.len() + 1)
-        };
+        let translated = RoutingRule { mark: translated_mark, ..goto(None, joined.len() + 1) };
         joined.insert(0, translated);
     }
     joined.extend(unknown);
@@ -65,10 +62,7 @@ pub(super) fn combine_rule_lists(
 /// Returns the indices of `rules` in installation order, with `goto` targets first. Rules are
 /// deleted in the reverse order.
 pub(super) fn order_rules_for_installation(rules: &[RoutingRule]) -> Vec<usize> {
-    let ends = rules
-        .iter()
-        .enumerate()
-        .filter(|(_, rule)| rule.goto_offset == Some(0));
+    let ends = rules.iter().enumerate().filter(|(_, rule)| rule.goto_offset == Some(0));
     let known: Vec<RangeInclusive<usize>> = ends
         .filter_map(|(end, _)| {
             let jumps_to_end = |index: &usize| {
@@ -92,9 +86,7 @@ mod tests {
     fn gotos_target_list_boundaries_and_targets_install_first() {
         for family in [Family::V4, Family::V6] {
             let list = |tables: std::ops::Range<u32>| -> Vec<RoutingRule> {
-                tables
-                    .map(|table| RoutingRule::new(family, table))
-                    .collect()
+                tables.map(|table| RoutingRule::new(family, table)).collect()
             };
             let rules = combine_rule_lists(family, list(10..13), list(20..22), None);
             let target = |index: usize| {
@@ -103,18 +95,9 @@ mod tests {
             };
             assert_eq!((rules[2].table, rules[6].table), (10, 20));
             let first = if family == Family::V4 { 2 } else { 6 };
-            assert_eq!(
-                [target(0), target(1), target(5), target(8)],
-                [first, 6, 8, 8]
-            );
-            assert_eq!(
-                order_rules_for_installation(&rules),
-                [6, 7, 8, 0, 1, 2, 3, 4, 5]
-            );
-            assert_eq!(
-                combine_rule_lists(family, list(10..13), Vec::new(), None),
-                list(10..13)
-            );
+            assert_eq!([target(0), target(1), target(5), target(8)], [first, 6, 8, 8]);
+            assert_eq!(order_rules_for_installation(&rules), [6, 7, 8, 0, 1, 2, 3, 4, 5]);
+            assert_eq!(combine_rule_lists(family, list(10..13), Vec::new(), None), list(10..13));
             let marked =
                 combine_rule_lists(family, list(10..13), list(20..22), Some(Mark::own(None)));
             assert_eq!((marked[0].goto_offset, marked[3].table), (Some(3), 10));

@@ -36,11 +36,7 @@ impl MulticastMirror {
     pub fn new(protected: &[u32], tun: u32) -> Self {
         let mut devices = protected.to_vec();
         devices.push(tun);
-        Self {
-            devices,
-            ranges: Vec::new(),
-            joined: BTreeMap::new(),
-        }
+        Self { devices, ranges: Vec::new(), joined: BTreeMap::new() }
     }
 
     /// Sets the protected multicast ranges from `plan`.
@@ -153,9 +149,7 @@ fn join_multicast_group(group: IpAddr, device: u32) -> std::io::Result<Socket> {
 /// for it.
 fn read_multicast_memberships() -> Vec<(MulticastMembership, usize)> {
     let mut found = parse_igmp(&fs::read_to_string("/proc/net/igmp").unwrap_or_default());
-    found.extend(parse_igmp6(
-        &fs::read_to_string("/proc/net/igmp6").unwrap_or_default(),
-    ));
+    found.extend(parse_igmp6(&fs::read_to_string("/proc/net/igmp6").unwrap_or_default()));
     found
 }
 
@@ -217,25 +211,15 @@ mod tests {
     #[test]
     fn parses_proc_net_igmp6() {
         let text = "4    eth0            ff150000000000000000000000000007     1 00000004 0\n";
-        assert_eq!(
-            parse_igmp6(text),
-            [(("ff15::7".parse().expect("address"), 4), 1)]
-        );
+        assert_eq!(parse_igmp6(text), [(("ff15::7".parse().expect("address"), 4), 1)]);
     }
 
     #[test]
     fn detects_link_scope_groups() {
-        for (group, expected) in [
-            ("224.0.0.251", true),
-            ("239.1.2.3", false),
-            ("ff02::1", true),
-            ("ff15::1", false),
-        ] {
-            assert_eq!(
-                is_link_scope(group.parse().expect("address")),
-                expected,
-                "{group}"
-            );
+        for (group, expected) in
+            [("224.0.0.251", true), ("239.1.2.3", false), ("ff02::1", true), ("ff15::1", false)]
+        {
+            assert_eq!(is_link_scope(group.parse().expect("address")), expected, "{group}");
         }
     }
 }

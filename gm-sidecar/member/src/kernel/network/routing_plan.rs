@@ -149,21 +149,12 @@ impl HostNetwork {
     /// exclude those subnets, but a packet may match an earlier rule and still reach the TUN
     /// device's table. Each such subnet therefore also gets a `throw` route in that table.
     fn build_tunnel_routes(&self, network: IpNet) -> impl Iterator<Item = (IpNet, RouteKind)> {
-        let whole = self
-            .unprotected_networks
-            .iter()
-            .any(|other| other.contains(&network));
+        let whole = self.unprotected_networks.iter().any(|other| other.contains(&network));
         let parts = self.egress.classify_subnets(network).skip(1);
-        std::iter::once((network, whole))
-            .chain(parts)
-            .map(|(part, unprotected)| {
-                let kind = if unprotected {
-                    RouteKind::Throw
-                } else {
-                    RouteKind::Tunnel
-                };
-                (part, kind)
-            })
+        std::iter::once((network, whole)).chain(parts).map(|(part, unprotected)| {
+            let kind = if unprotected { RouteKind::Throw } else { RouteKind::Tunnel };
+            (part, kind)
+        })
     }
 }
 
@@ -250,15 +241,11 @@ impl RoutingPlan {
         }
         let table = params.outer_packet_table_id();
         let copies = host.main_routes.iter().cloned();
-        desired
-            .routes
-            .extend(copies.map(|route| Route { table, ..route }));
+        desired.routes.extend(copies.map(|route| Route { table, ..route }));
         fail_close::add_routes(&mut desired, plan, params, host);
         // Keep only the first route for each destination.
         let mut known = HashSet::new();
-        desired
-            .routes
-            .retain(|route| known.insert(route.unique_key()));
+        desired.routes.retain(|route| known.insert(route.unique_key()));
         desired
     }
 
@@ -268,18 +255,10 @@ impl RoutingPlan {
         params: &RoutingParams,
         host: &HostNetwork,
     ) {
-        let preferred_source = host
-            .addresses
-            .iter()
-            .copied()
-            .find(|address| selector.source.contains(*address));
+        let preferred_source =
+            host.addresses.iter().copied().find(|address| selector.source.contains(*address));
         let mut add = |table, destination, kind| {
-            self.routes.push(Route {
-                table,
-                destination,
-                kind,
-                preferred_source,
-            });
+            self.routes.push(Route { table, destination, kind, preferred_source });
         };
         for destination in selector.destination.cidr_prefixes() {
             for (network, kind) in host.build_tunnel_routes(destination) {
@@ -317,10 +296,7 @@ fn build_rules(
     }
     rules.extend([
         // Use the host's normal routing for our own ESP packets and for decrypted packets.
-        RoutingRule {
-            mark: Some(params.mark),
-            ..RoutingRule::new(family, MAIN_TABLE_ID)
-        },
+        RoutingRule { mark: Some(params.mark), ..RoutingRule::new(family, MAIN_TABLE_ID) },
         RoutingRule {
             input_interface: Some(params.tun.clone()),
             ..RoutingRule::new(family, MAIN_TABLE_ID)
@@ -341,11 +317,7 @@ fn build_rules(
     // Add the rules that forward IKE traffic to key servers behind this host. They must precede the
     // ESP interception rules, which also match UDP port 4500.
     let registrations = forwarded_registrations::build_rules(plan, params, host);
-    rules.extend(
-        registrations
-            .into_iter()
-            .filter(|rule| rule.family == family),
-    );
+    rules.extend(registrations.into_iter().filter(|rule| rule.family == family));
     rules.extend(transit_esp::build_rules(plan, params, host, family));
     if host.forwarding_families.contains(&family) && needs_fragment_marking(plan) {
         rules.push(RoutingRule {
@@ -359,22 +331,14 @@ fn build_rules(
         destination: Some(*network),
         ..RoutingRule::new(family, MAIN_TABLE_ID)
     }));
-    let entries = plan
-        .outbound_rules()
-        .filter(|(_, selector)| selector.family() == family);
+    let entries = plan.outbound_rules().filter(|(_, selector)| selector.family() == family);
     for (protect, selector) in entries {
         let table = if protect { params.table } else { MAIN_TABLE_ID };
         let sources = source_prefixes_to_match(selector, host, match_source);
         rules.extend(build_acl_entry_rules(selector, table, &sources));
     }
     if plan.closed {
-        rules.extend(fail_close::build_rules(
-            plan,
-            params,
-            host,
-            family,
-            match_source,
-        ));
+        rules.extend(fail_close::build_rules(plan, params, host, family, match_source));
     }
     rules
 }
@@ -397,9 +361,8 @@ pub(super) fn build_acl_entry_rules(
     table: u32,
     sources: &[Option<IpNet>],
 ) -> Vec<RoutingRule> {
-    let has_ports = selector
-        .protocol
-        .is_some_and(|protocol| PROTOCOLS_WITH_PORTS.contains(&protocol));
+    let has_ports =
+        selector.protocol.is_some_and(|protocol| PROTOCOLS_WITH_PORTS.contains(&protocol));
     let ports = |range: &std::ops::RangeInclusive<u16>| {
         // The kernel rejects the ports 0 and 65535 in a routing rule. The firewall still covers them.
         (has_ports && *range != ANY_PORT)
@@ -446,12 +409,7 @@ pub(super) fn source_prefixes_to_match(
     {
         return Vec::new();
     }
-    selector
-        .source
-        .cidr_prefixes()
-        .into_iter()
-        .map(Some)
-        .collect()
+    selector.source.cidr_prefixes().into_iter().map(Some).collect()
 }
 
 /// Returns whether packets that have a source address need a separate list of routing rules.

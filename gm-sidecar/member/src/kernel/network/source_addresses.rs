@@ -30,10 +30,7 @@ pub(super) fn build_source_address_map(
     routes.dedup_by_key(|(network, ..)| *network);
     let (mut enclosing, mut sources) = (Vec::<(IpNet, IpAddr)>::new(), Vec::new());
     for (network, _, source) in routes {
-        while enclosing
-            .pop_if(|(outer, _)| !outer.contains(&network))
-            .is_some()
-        {}
+        while enclosing.pop_if(|(outer, _)| !outer.contains(&network)).is_some() {}
         if enclosing.last().is_none_or(|(_, outer)| *outer != source) {
             sources.push((network, source));
             enclosing.push((network, source));
@@ -56,10 +53,8 @@ pub(super) fn set_preferred_sources(
 ) {
     let is_tunnel =
         |route: &Route| route.kind == RouteKind::Tunnel && route.preferred_source.is_some();
-    let by_destination: HashMap<(u32, IpNet), &Route> = routes
-        .iter()
-        .map(|route| ((route.table, route.destination), route))
-        .collect();
+    let by_destination: HashMap<(u32, IpNet), &Route> =
+        routes.iter().map(|route| ((route.table, route.destination), route)).collect();
     let mut subnets = Vec::new();
     for table in BTreeSet::from_iter(routes.iter().map(|route| route.table)) {
         for &destination in sources.keys() {
@@ -67,10 +62,7 @@ pub(super) fn set_preferred_sources(
                 supernets(destination).find_map(|network| by_destination.get(&(table, network)));
             let enclosing =
                 enclosing.filter(|route| is_tunnel(route) && route.destination != destination);
-            subnets.extend(enclosing.map(|route| Route {
-                destination,
-                ..**route
-            }));
+            subnets.extend(enclosing.map(|route| Route { destination, ..**route }));
         }
     }
     routes.extend(subnets);

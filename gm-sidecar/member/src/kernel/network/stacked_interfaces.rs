@@ -31,10 +31,7 @@ impl StackedDevices {
         let mut inheriting = Vec::new();
         while let Some(parent) = parents.pop() {
             use InfoKind::{IpVlan, IpVtap, MacVlan, MacVtap};
-            for link in links
-                .iter()
-                .filter(|it| is_child(it, parent) && !is_listed(it))
-            {
+            for link in links.iter().filter(|it| is_child(it, parent) && !is_listed(it)) {
                 if matches!(link_kind(link), Some(MacVlan | MacVtap | IpVlan | IpVtap)) {
                     inheriting.extend(link_name(link).map(str::to_owned));
                     parents.push(link);
@@ -43,10 +40,7 @@ impl StackedDevices {
         }
         let replacing =
             find_replacing_devices(links, with_addresses, &[interfaces, &inheriting].concat());
-        Self {
-            inheriting,
-            replacing,
-        }
+        Self { inheriting, replacing }
     }
 
     /// Returns the devices that the firewall must cover.
@@ -64,20 +58,14 @@ impl StackedDevices {
     /// Fails if a protected interface no longer carries its own IP traffic.
     pub fn check(&self) -> Result<(), NetworkError> {
         let first = self.replacing.last().cloned();
-        first.map_or(Ok(()), |(lower, upper)| {
-            Err(NetworkError::Stacked { lower, upper })
-        })
+        first.map_or(Ok(()), |(lower, upper)| Err(NetworkError::Stacked { lower, upper }))
     }
 }
 
 fn is_child(link: &LinkMessage, parent: &LinkMessage) -> bool {
     // Ignore a parent in another network namespace, where interface indices are unrelated to ours.
-    link.attributes
-        .contains(&LinkAttribute::Link(parent.header.index))
-        && !link
-            .attributes
-            .iter()
-            .any(|it| matches!(it, LinkAttribute::LinkNetNsId(_)))
+    link.attributes.contains(&LinkAttribute::Link(parent.header.index))
+        && !link.attributes.iter().any(|it| matches!(it, LinkAttribute::LinkNetNsId(_)))
 }
 
 /// Finds protected interfaces that sit below an unprotected device, such as a bridge.
@@ -121,9 +109,8 @@ fn upper_devices<'a>(
 ) -> Vec<&'a LinkMessage> {
     let index = link.header.index;
     let is_above = |other: &&LinkMessage| {
-        let is_controller = link
-            .attributes
-            .contains(&LinkAttribute::Controller(other.header.index));
+        let is_controller =
+            link.attributes.contains(&LinkAttribute::Controller(other.header.index));
         match link_kind(other) {
             // Do not treat a VRF as an upper device, because interfaces in a VRF keep their own
             // addresses.

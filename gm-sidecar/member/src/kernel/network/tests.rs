@@ -9,10 +9,7 @@ use super::*;
 use crate::test_support::rules::firewall;
 use crate::test_support::test_netns::{in_new_netns, ip};
 
-const PROTECT: FlowAction = FlowAction::Protect {
-    outbound: true,
-    inbound: true,
-};
+const PROTECT: FlowAction = FlowAction::Protect { outbound: true, inbound: true };
 
 fn plan(entries: &[(FlowAction, &str)]) -> TrafficPlan {
     let entries = entries.iter().map(|(treatment, destination)| {
@@ -30,10 +27,7 @@ fn plan(entries: &[(FlowAction, &str)]) -> TrafficPlan {
             ),
         }
     });
-    TrafficPlan {
-        entries: entries.collect(),
-        ..TrafficPlan::default()
-    }
+    TrafficPlan { entries: entries.collect(), ..TrafficPlan::default() }
 }
 
 fn ip_output(words: &str) -> String {
@@ -85,11 +79,8 @@ fn with_network(work: impl AsyncFnOnce(RoutingManager, u32) + Send + 'static, se
         runtime.block_on(async {
             let network = RoutingManager::open(&NetworkConfig::default(), &firewall()).await;
             let network = network.expect("open rtnetlink");
-            let device = network
-                .kernel
-                .interface_index("getvpn0")
-                .await
-                .expect("TUN device exists");
+            let device =
+                network.kernel.interface_index("getvpn0").await.expect("TUN device exists");
             work(network, device).await;
         });
     });
@@ -123,10 +114,7 @@ fn next_hops_come_from_main_table() {
 fn gateway_routes_to_tun_by_source_and_destination() {
     let work = async |mut network: RoutingManager, tun: u32| {
         let plan = TrafficPlan {
-            entries: vec![
-                between("10.0.0.0/8", "10.0.0.0/8"),
-                between("fd00::/16", "fd00::/16"),
-            ],
+            entries: vec![between("10.0.0.0/8", "10.0.0.0/8"), between("fd00::/16", "fd00::/16")],
             ..TrafficPlan::default()
         };
         network.install_routing(&plan, tun).await.expect("a plan");
@@ -145,21 +133,10 @@ fn gateway_routes_to_tun_by_source_and_destination() {
             ("fd00:9::5 from fd00:7::5 iif site", "getvpn0"),
             ("fd00:9::5 from 2001:db8:5::5 iif site", "eth0"),
             // ESP for a host behind the gateway, and ESP in transit to another site.
-            (
-                "10.7.0.5 from 10.9.0.5 iif eth0 ipproto udp sport 4500 dport 4500",
-                "lo",
-            ),
-            (
-                "10.8.0.5 from 10.9.0.5 iif eth0 ipproto udp sport 4500 dport 4500",
-                "eth0",
-            ),
+            ("10.7.0.5 from 10.9.0.5 iif eth0 ipproto udp sport 4500 dport 4500", "lo"),
+            ("10.8.0.5 from 10.9.0.5 iif eth0 ipproto udp sport 4500 dport 4500", "eth0"),
         ] {
-            assert_eq!(
-                egress_device(packet),
-                expected,
-                "{packet}: {}",
-                ip_output("rule")
-            );
+            assert_eq!(egress_device(packet), expected, "{packet}: {}", ip_output("rule"));
         }
         // A next hop must resolve on the link even though a policy rule covers its address.
         ip("route add 192.168.77.0/24 via 10.1.1.1");
@@ -174,20 +151,14 @@ fn gateway_routes_to_tun_by_source_and_destination() {
             entry
         };
         many.entries = (1..=1100).map(one).collect();
-        network
-            .install_routing(&many, tun)
-            .await
-            .expect("many rules");
+        network.install_routing(&many, tun).await.expect("many rules");
         assert_eq!(
             egress_device("10.9.0.5 from 10.7.0.5 iif site ipproto udp dport 1100"),
             "getvpn0"
         );
 
         // An empty plan removes all previous policy rules.
-        network
-            .install_routing(&TrafficPlan::default(), tun)
-            .await
-            .expect("none");
+        network.install_routing(&TrafficPlan::default(), tun).await.expect("none");
         assert_eq!(egress_device("10.9.0.5 from 10.7.0.5 iif site"), "eth0");
         let rules = ip_output("rule");
         assert!(!rules.replace("goto 11000", "").contains("goto"), "{rules}");
@@ -202,32 +173,15 @@ fn marked_fragments_route_to_tun_for_port_rules() {
         let mut entry = between("10.0.0.0/8", "10.0.0.0/8");
         entry.selector.protocol = Some(17);
         entry.selector.destination_ports = 5004..=5004;
-        let plan = TrafficPlan {
-            entries: vec![entry],
-            ..TrafficPlan::default()
-        };
+        let plan = TrafficPlan { entries: vec![entry], ..TrafficPlan::default() };
         network.install_routing(&plan, tun).await.expect("a plan");
         for (packet, expected) in [
-            (
-                "10.9.0.5 from 10.7.0.5 iif site ipproto udp dport 5004",
-                "getvpn0",
-            ),
+            ("10.9.0.5 from 10.7.0.5 iif site ipproto udp dport 5004", "getvpn0"),
             ("10.9.0.5 from 10.7.0.5 iif site ipproto udp", "eth0"),
-            (
-                "10.9.0.5 from 10.7.0.5 iif site ipproto udp mark 0x48",
-                "getvpn0",
-            ),
-            (
-                "10.7.0.9 from 192.168.5.5 iif site ipproto udp mark 0x48",
-                "site",
-            ),
+            ("10.9.0.5 from 10.7.0.5 iif site ipproto udp mark 0x48", "getvpn0"),
+            ("10.7.0.9 from 192.168.5.5 iif site ipproto udp mark 0x48", "site"),
         ] {
-            assert_eq!(
-                egress_device(packet),
-                expected,
-                "{packet}: {}",
-                ip_output("rule")
-            );
+            assert_eq!(egress_device(packet), expected, "{packet}: {}", ip_output("rule"));
         }
     };
     with_network(work, set_up_gateway);
@@ -263,23 +217,13 @@ fn fail_close_routes_to_tun_and_prohibits_without_it() {
         assert_eq!(devices()[4..], open);
         network.restore_rp_filters().await;
         ip("link delete getvpn0");
-        assert_eq!(
-            devices()[..4],
-            [""; 4],
-            "{}",
-            ip_output("route show table all")
-        );
+        assert_eq!(devices()[..4], [""; 4], "{}", ip_output("route show table all"));
         assert_eq!(devices()[4..], open);
-        let gone = network
-            .install_routing(&plan, tun)
-            .await
-            .expect_err("no device");
+        let gone = network.install_routing(&plan, tun).await.expect_err("no device");
         assert!(matches!(gone, NetworkError::DeviceGone(_)), "{gone}");
         // The fail-close routes outlive the device until they are removed explicitly.
         network.restore_rp_filters().await;
-        remove_stale_routing(&NetworkConfig::default())
-            .await
-            .expect("remove routing");
+        remove_stale_routing(&NetworkConfig::default()).await.expect("remove routing");
         assert!(!ip_output("route show table all").contains("proto 179"));
         assert_eq!(devices()[..1], ["eth0"]);
     };
@@ -308,21 +252,15 @@ fn new_plan_fully_replaces_previous_routing() {
             let mut network = RoutingManager::open(&NetworkConfig::default(), &firewall())
                 .await
                 .expect("open rtnetlink");
-            let device = network
-                .kernel
-                .interface_index("getvpn0")
-                .await
-                .expect("TUN device exists");
+            let device =
+                network.kernel.interface_index("getvpn0").await.expect("TUN device exists");
             let first = plan(&[
                 (FlowAction::Plaintext, "10.1.0.0/16"),
                 (PROTECT, "10.0.0.0/8"),
                 (FlowAction::Plaintext, "fd00:1::/32"),
                 (PROTECT, "fd00::/16"),
             ]);
-            network
-                .install_routing(&first, device)
-                .await
-                .expect("the first list");
+            network.install_routing(&first, device).await.expect("the first list");
             assert!(
                 routes_to_tun("10.2.0.1")
                     && !routes_to_tun("10.1.0.1")
@@ -344,28 +282,14 @@ fn new_plan_fully_replaces_previous_routing() {
                 (PROTECT, "10.0.0.0/8"),
                 (PROTECT, "fd00::/16"),
             ]);
-            network
-                .install_routing(&second, device)
-                .await
-                .expect("the second");
+            network.install_routing(&second, device).await.expect("the second");
             assert!(routes_to_tun("10.1.0.1") && !routes_to_tun("10.2.0.1"));
             assert!(routes_to_tun("fd00:1::1") && !routes_to_tun("fd00:2::1"));
 
             network.restore_rp_filters().await;
-            remove_stale_routing(&NetworkConfig::default())
-                .await
-                .expect("remove routing");
-            for what in [
-                "rule",
-                "-6 rule",
-                "route show table all",
-                "-6 route show table all",
-            ] {
-                assert!(
-                    !ip_output(what).contains("proto 179"),
-                    "{}",
-                    ip_output(what)
-                );
+            remove_stale_routing(&NetworkConfig::default()).await.expect("remove routing");
+            for what in ["rule", "-6 rule", "route show table all", "-6 route show table all"] {
+                assert!(!ip_output(what).contains("proto 179"), "{}", ip_output(what));
             }
         });
     });

@@ -28,16 +28,12 @@ impl RoutingManager {
             for address in host.addresses.iter().filter(|it| it.is_ipv4() || has_ipv6) {
                 self.kernel.add_host_address(tun_index, *address).await?;
             }
-            self.kernel
-                .delete_host_address(tun_index, DUMMY_TUN_ADDRESS)
-                .await?;
+            self.kernel.delete_host_address(tun_index, DUMMY_TUN_ADDRESS).await?;
         } else if let Some((_, 1..)) = sysctl::rp_filter(&self.params.tun) {
             // Add a dummy address, because loose `rp_filter` acts as strict on a device with no
             // address. Strict filtering drops decrypted packets if their return route depends on an
             // fwmark.
-            self.kernel
-                .add_host_address(tun_index, DUMMY_TUN_ADDRESS)
-                .await?;
+            self.kernel.add_host_address(tun_index, DUMMY_TUN_ADDRESS).await?;
         }
         Ok(())
     }

@@ -11,9 +11,8 @@ use super::link_attributes::{link_kind, link_name};
 use super::{NetworkError, StackedDevices};
 
 /// Fallback tunnel devices that kernel modules create in every network namespace, even if unused.
-const FALLBACK_TUNNELS: [&str; 9] = [
-    "tunl0", "sit0", "gre0", "gretap0", "erspan0", "ip6tnl0", "ip6gre0", "ip_vti0", "ip6_vti0",
-];
+const FALLBACK_TUNNELS: [&str; 9] =
+    ["tunl0", "sit0", "gre0", "gretap0", "erspan0", "ip6tnl0", "ip6gre0", "ip_vti0", "ip6_vti0"];
 
 /// Returns the name and type of each tunnel device other than `own`, such as `wg0 (wireguard)`.
 /// Read-only. Requires a tokio runtime.
@@ -45,11 +44,8 @@ pub async fn check_interfaces(interfaces: &[String]) -> Result<StackedDevices, N
     if let Some(absent) = interfaces.iter().find(|interface| !exists(interface)) {
         return Err(NetworkError::NoInterface(absent.clone()));
     }
-    let stacked = StackedDevices::find(
-        &links,
-        &kernel.interfaces_with_addresses().await?,
-        interfaces,
-    );
+    let stacked =
+        StackedDevices::find(&links, &kernel.interfaces_with_addresses().await?, interfaces);
     stacked.check()?;
     find_encrypting_tunnel(&links, interfaces).map_or(Ok(stacked), Err)
 }

@@ -60,10 +60,7 @@ impl Rules {
     /// Returns the firewall rules that let the member's own announcements leave.
     pub(super) fn accept_own_announcements(&self) -> Option<String> {
         self.pod.announcements.as_ref()?;
-        Some(match_announcements(
-            &self.firewall.mark.to_string(),
-            "accept",
-        ))
+        Some(match_announcements(&self.firewall.mark.to_string(), "accept"))
     }
 
     /// Returns the rule that marks a UDP flow which this member opens. Otherwise, two members that

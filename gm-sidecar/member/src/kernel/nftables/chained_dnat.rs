@@ -34,10 +34,8 @@ pub(super) fn render_pick(rules: &Rules) -> String {
     for (kind, levels) in rules.pod.services.capacities() {
         let (name, (condition, key)) = (name_prefix(kind), render_lookup(kind));
         let (ip, version) = family_keywords(kind.0);
-        for (map, value) in [
-            ("addresses", format!("{ip} daddr")),
-            ("ports", "th dport".to_owned()),
-        ] {
+        for (map, value) in [("addresses", format!("{ip} daddr")), ("ports", "th dport".to_owned())]
+        {
             let _ = writeln!(
                 text,
                 "map {name}_{map} {{ typeof {key} . numgen random mod 1 : {value}; }}"
@@ -62,10 +60,9 @@ pub(super) fn render_pick(rules: &Rules) -> String {
         }
     }
     let _ = writeln!(text, "chain pick_again {{\n{draws}}}");
-    for (name, hook) in [
-        ("forwarded", Hook::CHAINED_PICK_FORWARDED),
-        ("local", Hook::CHAINED_PICK_OUT),
-    ] {
+    for (name, hook) in
+        [("forwarded", Hook::CHAINED_PICK_FORWARDED), ("local", Hook::CHAINED_PICK_OUT)]
+    {
         let _ = writeln!(
             text,
             "chain pick_{name} {{ {hook}\nct status & (dnat | confirmed) == dnat goto pick_again\n}}"
@@ -77,20 +74,11 @@ pub(super) fn render_pick(rules: &Rules) -> String {
 /// Renders the maps and chains that translate the packets after the first.
 pub(super) fn render_translation(rules: &Rules) -> String {
     let is_chained = format!("ct mark & {CHAINED_FLOW:#x} != 0");
-    let [
-        mut text,
-        mut requests,
-        mut record,
-        mut responses,
-        mut restore,
-    ] = [const { String::new() }; 5];
+    let [mut text, mut requests, mut record, mut responses, mut restore] =
+        [const { String::new() }; 5];
     for (ip, version) in FAMILIES {
         let options = format!("size {MAX_FLOWS}; flags dynamic,timeout;");
-        let address = if ip == "ip" {
-            "ip saddr"
-        } else {
-            "numgen random mod 1"
-        };
+        let address = if ip == "ip" { "ip saddr" } else { "numgen random mod 1" };
         let response = format!("{address} . meta l4proto . th sport . th dport");
         let _ = writeln!(
             text,
@@ -136,11 +124,7 @@ pub(super) fn render_translation(rules: &Rules) -> String {
     let mut sources = String::new();
     for address in &rules.pod.addresses {
         let (ip, version) = family_keywords(Family::from_address(*address));
-        let address = if address.is_ipv6() {
-            format!("[{address}]")
-        } else {
-            address.to_string()
-        };
+        let address = if address.is_ipv6() { format!("[{address}]") } else { address.to_string() };
         let _ = writeln!(
             sources,
             "{is_chained} meta nfproto {version} meta l4proto {{ tcp, udp }} snat {ip} to {address}:{SOURCE_PORTS} fully-random"
@@ -152,16 +136,8 @@ pub(super) fn render_translation(rules: &Rules) -> String {
         ("to_endpoint", None, requests),
         ("from_endpoint", None, restore),
         ("record_endpoint", None, record),
-        (
-            "forwarded_requests",
-            Some(Hook::CHAINED_REQUESTS_FORWARDED),
-            later_request.clone(),
-        ),
-        (
-            "local_requests",
-            Some(Hook::CHAINED_REQUESTS_OUT),
-            later_request,
-        ),
+        ("forwarded_requests", Some(Hook::CHAINED_REQUESTS_FORWARDED), later_request.clone()),
+        ("local_requests", Some(Hook::CHAINED_REQUESTS_OUT), later_request),
         ("request_source", Some(Hook::SNAT_CHAINED), sources),
         (
             "sent_requests",
@@ -190,25 +166,13 @@ fn render_record(
     port: &str,
     is_request: bool,
 ) -> String {
-    let response = |port| {
-        format!(
-            "{} . meta l4proto . {port} . ct reply proto-dst",
-            shorten(address)
-        )
-    };
+    let response =
+        |port| format!("{} . meta l4proto . {port} . ct reply proto-dst", shorten(address));
     let elements = [
         ("endpoint", "ct id".to_owned(), address.to_owned()),
         ("endpoint_port", "ct id".to_owned(), port.to_owned()),
-        (
-            "service",
-            response("ct reply proto-src"),
-            format!("ct reply {ip} saddr"),
-        ),
-        (
-            "service_port",
-            response(port),
-            "ct reply proto-src".to_owned(),
-        ),
+        ("service", response("ct reply proto-src"), format!("ct reply {ip} saddr")),
+        ("service_port", response(port), "ct reply proto-src".to_owned()),
     ];
     let mut text = String::new();
     // An update keeps the value, which an earlier connection may have left.
@@ -222,11 +186,7 @@ fn render_record(
         let updates = elements.iter().map(|(map, key, value)| {
             format!("update @{map}_{version} {{ {key} timeout {timeout} : {value} }} ")
         });
-        let _ = writeln!(
-            text,
-            "{only} {condition} {}accept",
-            String::from_iter(updates)
-        );
+        let _ = writeln!(text, "{only} {condition} {}accept", String::from_iter(updates));
     }
     text
 }

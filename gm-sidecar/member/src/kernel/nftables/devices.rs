@@ -51,10 +51,7 @@ fn render_chain(devices: &[String], rules: &str) -> String {
 
 fn render_filter(exceptions: &str) -> String {
     // `rtclassid >= 0` matches any packet that has a route.
-    format!(
-        "meta rtclassid >= 0 accept\n{exceptions}{}\n",
-        Reason::PacketSocket.drop()
-    )
+    format!("meta rtclassid >= 0 accept\n{exceptions}{}\n", Reason::PacketSocket.drop())
 }
 
 pub(super) fn render_fast_path(firewall: &Firewall) -> String {

@@ -115,12 +115,10 @@ impl Reason {
 
     /// Parses a label that may be followed by a group ID.
     fn parse(name: &str) -> Option<(Self, Option<u32>)> {
-        Self::from_label(name)
-            .map(|reason| (reason, None))
-            .or_else(|| {
-                let (label, group_id) = name.rsplit_once('_')?;
-                Some((Self::from_label(label)?, Some(group_id.parse().ok()?)))
-            })
+        Self::from_label(name).map(|reason| (reason, None)).or_else(|| {
+            let (label, group_id) = name.rsplit_once('_')?;
+            Some((Self::from_label(label)?, Some(group_id.parse().ok()?)))
+        })
     }
 }
 
@@ -167,10 +165,7 @@ pub(crate) fn add_chains(body: &str) -> String {
         };
         let rules = render_updates(&sets, reason.direction(), keys, verdict)
             + &render_overflow(&sets, verdict);
-        let _ = writeln!(
-            text,
-            "chain {action}_{name} {{\ncounter name {label}\n{rules}}}"
-        );
+        let _ = writeln!(text, "chain {action}_{name} {{\ncounter name {label}\n{rules}}}");
     }
     String::from_iter(declarations) + &text + body
 }
@@ -188,11 +183,7 @@ pub(crate) fn read_flows(
         let parse = || {
             let set = message.set()?;
             let (name, _) = set.strip_prefix(SET_PREFIX)?.rsplit_once('_')?;
-            Some((
-                TableId::find(member, message.table()?)?,
-                set,
-                Reason::parse(name)?,
-            ))
+            Some((TableId::find(member, message.table()?)?, set, Reason::parse(name)?))
         };
         let Some((table, set, (reason, group_id))) = parse() else {
             continue;

@@ -126,10 +126,7 @@ pub(crate) fn parse_unmatched_sources(listing: &str) -> Vec<(IpAddr, IpAddr)> {
 fn parse_address_pairs(line: &str) -> impl Iterator<Item = (IpAddr, IpAddr)> + '_ {
     line.split(['=', '{', '}', ',']).filter_map(|element| {
         let (source, destination) = element.split_once(" . ")?;
-        Some((
-            source.trim().parse().ok()?,
-            destination.trim().parse().ok()?,
-        ))
+        Some((source.trim().parse().ok()?, destination.trim().parse().ok()?))
     })
 }
 

@@ -27,21 +27,9 @@ pub(crate) struct FlowSet {
 
 impl FlowSet {
     pub(crate) fn all() -> impl Iterator<Item = Self> {
-        [
-            Outsider,
-            Migrating,
-            NoRule,
-            Exception,
-            Unclassified,
-            Encrypted,
-        ]
-        .into_iter()
-        .flat_map(|treatment| {
-            [Inbound, Outbound].map(|direction| Self {
-                treatment,
-                direction,
-            })
-        })
+        [Outsider, Migrating, NoRule, Exception, Unclassified, Encrypted].into_iter().flat_map(
+            |treatment| [Inbound, Outbound].map(|direction| Self { treatment, direction }),
+        )
     }
 
     /// Returns the prefix of the names of its sets. See [`render_sets`].
@@ -50,11 +38,7 @@ impl FlowSet {
     }
 
     pub(crate) fn timeout(self) -> Duration {
-        Duration::from_secs(if self.treatment.verdict() == Verdict::Plaintext {
-            3600
-        } else {
-            120
-        })
+        Duration::from_secs(if self.treatment.verdict() == Verdict::Plaintext { 3600 } else { 120 })
     }
 
     fn capacity(self) -> usize {
@@ -78,11 +62,7 @@ impl FlowSet {
 
     /// Renders the rules that count a packet that travels in `direction`, and then apply `verdict`.
     pub(super) fn render_rules(self, direction: FlowDirection, verdict: &str) -> String {
-        let port = if direction == self.direction {
-            "th dport"
-        } else {
-            "th sport"
-        };
+        let port = if direction == self.direction { "th dport" } else { "th sport" };
         // A service mesh redirects the port to its proxy. NetworkPolicies and the client see the
         // port from before that, and the firewall the one after it.
         let tcp_port = match (self.treatment, self.direction) {
@@ -120,10 +100,7 @@ pub(super) fn render_sets(name: &str, capacity: usize, timeout: Duration) -> Str
         )
     });
     let full = options(16);
-    format!(
-        "{}set {name}_full {{ type inet_proto; {full} }}\n",
-        sets.concat()
-    )
+    format!("{}set {name}_full {{ type inet_proto; {full} }}\n", sets.concat())
 }
 
 /// Returns the conditions and keys that record a packet's protocol, and `port` if it has one.
@@ -131,11 +108,8 @@ pub(super) fn render_sets(name: &str, capacity: usize, timeout: Duration) -> Str
 /// A pod has about 30 such chains, and each rule and anonymous set in them delays its start.
 pub(super) fn port_keys(port: &str) -> [(&'static str, String); 2] {
     let others = "meta l4proto != tcp meta l4proto != udp meta l4proto != sctp";
-    [
-        ("meta l4proto { tcp, udp, sctp }", port),
-        (others, "th dport & 0"),
-    ]
-    .map(|(condition, port)| (condition, format!("meta l4proto . {port}")))
+    [("meta l4proto { tcp, udp, sctp }", port), (others, "th dport & 0")]
+        .map(|(condition, port)| (condition, format!("meta l4proto . {port}")))
 }
 
 /// Renders the rules that count a packet in the sets of `name`, and then apply `verdict`. `keys`

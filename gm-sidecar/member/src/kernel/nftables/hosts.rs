@@ -32,10 +32,7 @@ impl HostRules {
     }
 
     fn own_networks(&self) -> impl Iterator<Item = &IpNet> {
-        self.own
-            .addresses
-            .iter()
-            .filter(|it| single_address(it).is_none())
+        self.own.addresses.iter().filter(|it| single_address(it).is_none())
     }
 
     /// Returns the set of the networks behind other members that are at one of `steps`.
@@ -44,13 +41,7 @@ impl HostRules {
         ip: &str,
         steps: impl RangeBounds<MigrationStep>,
     ) -> Option<String> {
-        format_set(
-            ip,
-            self.networks
-                .iter()
-                .filter(|(_, step)| steps.contains(step))
-                .map(|it| it.0),
-        )
+        format_set(ip, self.networks.iter().filter(|(_, step)| steps.contains(step)).map(|it| it.0))
     }
 
     /// Returns a rule for packets whose `field` is in the [`Self::network_set`], or an empty string.
@@ -145,9 +136,8 @@ mod tests {
                 // Five endpoints take effect through netlink, and 17 through new rules.
                 for count in [1, 5, 17] {
                     let ports = 100..100 + count;
-                    let endpoints = ports
-                        .clone()
-                        .map(|port| SocketAddr::new(address(member), port));
+                    let endpoints =
+                        ports.clone().map(|port| SocketAddr::new(address(member), port));
                     pod.set_service(Udp, Some(service), endpoints);
                     let counters = ports.map(|port| {
                         format!("counter to_{port} {{ }}\nchain to_{port} {{ type filter hook postrouting priority 0; udp dport {port} counter name to_{port}; }}\n")

@@ -74,11 +74,7 @@ impl PausedConnections {
     pub(crate) fn new(member: &str) -> Self {
         let mut ticker = tokio::time::interval(POLL_INTERVAL);
         ticker.set_missed_tick_behavior(MissedTickBehavior::Delay);
-        Self {
-            table: TableId::Roster.name(member),
-            client: SetElementClient::default(),
-            ticker,
-        }
+        Self { table: TableId::Roster.name(member), client: SetElementClient::default(), ticker }
     }
 
     /// Waits for paused connections and resumes them. Returns the netlink port that changed the
@@ -99,26 +95,15 @@ impl PausedConnections {
         for (_, version) in FAMILIES {
             let set = format!("rerouted_{version}");
             let elements = self.client.list_elements(&self.table, set.clone())?;
-            for pair in elements
-                .iter()
-                .filter_map(|it| it.socket_addresses())
-                .take(MAX_BATCH_LEN)
-            {
+            for pair in elements.iter().filter_map(|it| it.socket_addresses()).take(MAX_BATCH_LEN) {
                 let (conntrack, [source, destination]) = (ConntrackTable::tcp()?, pair);
-                let entry = conntrack.get(SocketPair {
-                    source,
-                    destination,
-                })?;
+                let entry = conntrack.get(SocketPair { source, destination })?;
                 if let Some(mut entry) = entry.filter(|it| it.mark & TUN_FLOW == 0) {
                     entry.mark |= TUN_FLOW;
                     conntrack.recreate(&entry)?;
                 }
-                let key = pair.map(|it| {
-                    [
-                        ElementField::Address(it.ip()),
-                        ElementField::Port(it.port()),
-                    ]
-                });
+                let key =
+                    pair.map(|it| [ElementField::Address(it.ip()), ElementField::Port(it.port())]);
                 batch.add_or_remove(set.clone(), key.concat(), false);
             }
         }

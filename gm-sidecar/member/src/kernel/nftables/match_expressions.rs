@@ -30,11 +30,7 @@ pub(super) fn non_initial_fragment_expression(family: Family) -> &'static str {
 
 /// Returns a copy of `selector` that matches any port.
 pub(super) fn without_ports(selector: &Selector) -> Selector {
-    Selector {
-        source_ports: ANY_PORT,
-        destination_ports: ANY_PORT,
-        ..selector.clone()
-    }
+    Selector { source_ports: ANY_PORT, destination_ports: ANY_PORT, ..selector.clone() }
 }
 
 /// Formats interface names as an anonymous `nft` set.
@@ -50,13 +46,10 @@ pub(super) fn format_set<'a>(
     ip: &str,
     networks: impl IntoIterator<Item = &'a IpNet>,
 ) -> Option<String> {
-    let matching = networks
-        .into_iter()
-        .filter(|it| family_keywords(Family::from_address(it.addr())).0 == ip);
+    let matching =
+        networks.into_iter().filter(|it| family_keywords(Family::from_address(it.addr())).0 == ip);
     let merged = Vec::from_iter(
-        IpNet::aggregate(&matching.copied().collect())
-            .iter()
-            .map(ToString::to_string),
+        IpNet::aggregate(&matching.copied().collect()).iter().map(ToString::to_string),
     );
     (!merged.is_empty()).then(|| format!("{{ {} }}", merged.join(", ")))
 }
@@ -78,10 +71,7 @@ pub(crate) fn format_selector_match(selector: &Selector) -> String {
     let mut parts = vec![format!("meta nfproto {family}")];
     let between_members = selector.is_between_members();
     parts.extend(between_members.then(|| Mark::MEMBER.to_string()));
-    for (field, range) in [
-        ("saddr", &selector.source),
-        ("daddr", &selector.destination),
-    ] {
+    for (field, range) in [("saddr", &selector.source), ("daddr", &selector.destination)] {
         if !range.matches_all_addresses() && !between_members {
             parts.push(format!("{protocol} {field} {}", format_range(range)));
         }
@@ -96,10 +86,9 @@ pub(crate) fn format_transport_match(selector: &Selector) -> String {
     if let Some(number) = selector.protocol {
         parts.push(format!("meta l4proto {number}"));
     }
-    for (field, ports) in [
-        ("sport", &selector.source_ports),
-        ("dport", &selector.destination_ports),
-    ] {
+    for (field, ports) in
+        [("sport", &selector.source_ports), ("dport", &selector.destination_ports)]
+    {
         if *ports != ANY_PORT {
             parts.push(format!("th {field} {}", format_ports(ports)));
         }

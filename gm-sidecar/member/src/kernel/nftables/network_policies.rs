@@ -22,20 +22,10 @@ pub(super) fn render(firewall: &Firewall, policies: &NetworkPolicies) -> String 
     for (reason, hook, direction, allowed) in [
         // A service mesh uses DNAT to redirect all ports to its proxy. Filter before DNAT, so that
         // the rules see the original destination port.
-        (
-            Reason::NetworkPolicyIngress,
-            Hook::NETWORK_POLICIES_IN,
-            Inbound,
-            &policies.ingress,
-        ),
+        (Reason::NetworkPolicyIngress, Hook::NETWORK_POLICIES_IN, Inbound, &policies.ingress),
         // Use postrouting, because in the output hook a packet to a Service still has its pre-DNAT
         // output interface.
-        (
-            Reason::NetworkPolicyEgress,
-            Hook::NETWORK_POLICIES_OUT,
-            Outbound,
-            &policies.egress,
-        ),
+        (Reason::NetworkPolicyEgress, Hook::NETWORK_POLICIES_OUT, Outbound, &policies.egress),
     ] {
         let chain = reason.label();
         let _ = writeln!(text, "\tcounter {chain} {{ }}");
@@ -79,19 +69,15 @@ fn render_peer_expressions(allowed: &Allowed, address: &str) -> Vec<String> {
         return vec![String::new()];
     }
     let format_networks = |networks: &[IpNet], v4: bool| {
-        let networks = networks
-            .iter()
-            .filter(|network| network.addr().is_ipv4() == v4);
+        let networks = networks.iter().filter(|network| network.addr().is_ipv4() == v4);
         let networks: Vec<String> = networks.map(ToString::to_string).collect();
         (!networks.is_empty()).then(|| networks.join(", "))
     };
     [("ip", true), ("ip6", false)]
         .into_iter()
         .filter_map(|(family, v4)| {
-            let mut text = format!(
-                "{family} {address} {{ {} }} ",
-                format_networks(&allowed.networks, v4)?
-            );
+            let mut text =
+                format!("{family} {address} {{ {} }} ", format_networks(&allowed.networks, v4)?);
             if let Some(except) = format_networks(&allowed.except, v4) {
                 let _ = write!(text, "{family} {address} != {{ {except} }} ");
             }
@@ -107,10 +93,9 @@ fn render_port_expression(ports: &AllowedPorts) -> String {
         ServiceProtocol::Sctp => "sctp",
     };
     match &ports.ports {
-        Some(ports) => format!(
-            "{protocol} dport {}",
-            super::match_expressions::format_ports(&ports.0)
-        ),
+        Some(ports) => {
+            format!("{protocol} dport {}", super::match_expressions::format_ports(&ports.0))
+        }
         None => format!("meta l4proto {protocol}"),
     }
 }

@@ -39,18 +39,12 @@ type Contains = fn(Peer) -> bool;
 const ADDRESS_SETS: [(&str, Contains); 4] = [
     ("members", |peer| matches!(peer, Peer::Member(_))),
     ("sends_plain", |peer| peer == Peer::Member(InboundOnly)),
-    (
-        "accepts_plain",
-        |peer| matches!(peer, Peer::Member(step) if step < Bidirectional),
-    ),
+    ("accepts_plain", |peer| matches!(peer, Peer::Member(step) if step < Bidirectional)),
     ("former", |peer| peer == Peer::Former),
 ];
 
 pub(super) fn set_names() -> impl Iterator<Item = String> {
-    let names = ADDRESS_SETS
-        .map(|(name, _)| name)
-        .into_iter()
-        .chain(["resets"]);
+    let names = ADDRESS_SETS.map(|(name, _)| name).into_iter().chain(["resets"]);
     names.flat_map(|name| FAMILIES.map(|(_, version)| format!("{name}_{version}")))
 }
 
@@ -91,19 +85,15 @@ pub(super) fn render_resets(verdict: &str) -> (String, String) {
 /// members send to them unencrypted.
 pub(super) fn match_other_destinations(rules: &Rules, ip: &str) -> String {
     let (subnets, known) = (&rules.firewall.uplinks.subnets, &rules.pod.addresses);
-    let with_broadcast = subnets
-        .iter()
-        .filter(|subnet| subnet.addr().is_ipv4() && subnet.prefix_len() < 31);
+    let with_broadcast =
+        subnets.iter().filter(|subnet| subnet.addr().is_ipv4() && subnet.prefix_len() < 31);
     let unknown = subnets
         .iter()
         .map(IpNet::addr)
         .filter(|address| rules.firewall.is_pod && !known.is_empty() && !known.contains(address));
     let addresses = with_broadcast.map(IpNet::broadcast).chain(unknown);
     let networks = Vec::from_iter(addresses.map(IpNet::from).chain(NEVER_MEMBERS));
-    format!(
-        "{ip} daddr {}",
-        format_set(ip, &networks).unwrap_or_default()
-    )
+    format!("{ip} daddr {}", format_set(ip, &networks).unwrap_or_default())
 }
 
 /// Renders the sets, and the chains `mark_outbound` and `mark_inbound` for `table`.
@@ -126,11 +116,7 @@ pub(super) fn render(rules: &Rules, table: TableId) -> String {
         hosts.skip_outsiders("daddr"),
     );
     // Migrations do not wait for a host without a feed, so a member may encrypt by now.
-    let keep_plain = if hosts.is_stale {
-        "ct state != new return"
-    } else {
-        "return"
-    };
+    let keep_plain = if hosts.is_stale { "ct state != new return" } else { "return" };
     for (ip, version) in FAMILIES {
         for (set, _) in ADDRESS_SETS {
             let _ = writeln!(text, "set {set}_{version} {{ type {version}_addr; }}");
@@ -187,24 +173,15 @@ pub(super) fn render(rules: &Rules, table: TableId) -> String {
             to_member.concat(),
             from_member.concat(),
         );
-        let _ = writeln!(
-            members,
-            "{ip} daddr @members_{version} goto to_member_{version}"
-        );
-        let _ = writeln!(
-            inbound,
-            "{ip} saddr @members_{version} goto from_member_{version}"
-        );
+        let _ = writeln!(members, "{ip} daddr @members_{version} goto to_member_{version}");
+        let _ = writeln!(inbound, "{ip} saddr @members_{version} goto from_member_{version}");
         members += &hosts.network_rule(ip, "daddr", .., &format!("goto to_member_{version}"));
         inbound += &hosts.network_rule(ip, "saddr", .., &format!("goto from_member_{version}"));
         if let Some(unknown) = hosts.match_unknown_pods(ip).filter(|_| step > InboundOnly) {
             let _ = writeln!(outbound, "{unknown} {mark}");
         }
         if is_roster {
-            let _ = writeln!(
-                outbound,
-                "{ip} daddr @learned_{version} goto to_member_{version}"
-            );
+            let _ = writeln!(outbound, "{ip} daddr @learned_{version} goto to_member_{version}");
             let _ = writeln!(
                 inbound,
                 "{ip} saddr @learned_{version} goto from_member_{version}\n\

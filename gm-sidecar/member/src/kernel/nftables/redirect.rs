@@ -55,10 +55,7 @@ impl Rules {
             let conditions = format_selector_match(&entry.selector);
             format!("{conditions} {ip} saddr @accepts_plain_{version} return")
         };
-        entries
-            .filter(|entry| self.follows_steps(entry))
-            .map(rule)
-            .collect()
+        entries.filter(|entry| self.follows_steps(entry)).map(rule).collect()
     }
 }
 
@@ -88,11 +85,7 @@ pub(super) fn render_tagging(rules: &Rules, interface: &str) -> String {
         rules.firewall.mark,
     );
     for (encrypts, selector) in rules.enforced_plan().outbound_rules() {
-        let tag = if encrypts {
-            Tag::REDIRECTED.set()
-        } else {
-            String::new()
-        };
+        let tag = if encrypts { Tag::REDIRECTED.set() } else { String::new() };
         let _ = writeln!(text, "{} {tag} accept", format_selector_match(selector));
     }
     text + "}\n"

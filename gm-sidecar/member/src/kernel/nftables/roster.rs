@@ -108,19 +108,10 @@ fn render_decrypted_chains(rules: &Rules) -> String {
             Mark::MEMBER.set()
         );
         let _ = writeln!(members, "{is_member} goto remember_flow");
-        members += &rules
-            .pod
-            .hosts
-            .network_rule(ip, "saddr", ..=InboundOnly, "accept");
-        members += &rules
-            .pod
-            .hosts
-            .network_rule(ip, "saddr", .., "goto remember_flow");
+        members += &rules.pod.hosts.network_rule(ip, "saddr", ..=InboundOnly, "accept");
+        members += &rules.pod.hosts.network_rule(ip, "saddr", .., "goto remember_flow");
         // The member writes these packets itself, to wake up the connections that it resets.
-        let _ = writeln!(
-            skip,
-            "{ip} saddr . tcp sport . tcp dport @resets_{version} accept"
-        );
+        let _ = writeln!(skip, "{ip} saddr . tcp sport . tcp dport @resets_{version} accept");
         let _ = writeln!(learn, "{update}");
         if rules.pod.step > InboundOnly {
             let _ = writeln!(
@@ -172,11 +163,8 @@ fn render_forwarding_chains(rules: &Rules) -> Option<String> {
         let (ip, version) = family_keywords(Family::from_address(address));
         let _ = writeln!(to_pod, "{ip} daddr {address} accept");
         let _ = writeln!(from_pod, "{ip} saddr {address} accept");
-        let _ = writeln!(
-            translate,
-            "meta nfproto {version} {} snat {ip} to {address}",
-            Mark::MEMBER
-        );
+        let _ =
+            writeln!(translate, "meta nfproto {version} {} snat {ip} to {address}", Mark::MEMBER);
     }
     // Members know the networks behind a gateway, so their packets keep their source.
     if rules.pod.hosts.is_gateway() {

@@ -68,9 +68,7 @@ impl ServiceRules {
     }
 
     pub(super) fn capacities(&self) -> impl Iterator<Item = (ServiceFrontendKind, u32)> {
-        self.capacity_log2
-            .iter()
-            .map(|(kind, levels)| (*kind, *levels))
+        self.capacity_log2.iter().map(|(kind, levels)| (*kind, *levels))
     }
 }
 
@@ -87,10 +85,7 @@ pub(super) fn diff_elements(
             && target.protocol == ServiceProtocol::Udp
             && guarded[0] != guarded[1]
         {
-            let key = vec![
-                ElementField::Address(address),
-                ElementField::Port(target.port),
-            ];
+            let key = vec![ElementField::Address(address), ElementField::Port(target.port)];
             batch.add_or_remove(set_for_address("udp_services", address), key, guarded[1]);
         }
         let [before, after] = [before, after].map(|it| it.map(|it| it.slots.as_slice()));
@@ -106,10 +101,7 @@ pub(super) fn is_guarded(target: &ServiceFrontend, entry: &DnatEntry) -> bool {
 }
 
 pub(super) fn render(rules: &Rules) -> String {
-    let mut text = format!(
-        "chain no_endpoints {{ {}; }}\n",
-        Reason::NoEndpoints.reject()
-    );
+    let mut text = format!("chain no_endpoints {{ {}; }}\n", Reason::NoEndpoints.reject());
     let mut lookups = String::new();
     for (ip, version) in FAMILIES {
         // A datagram from a Service's address must not create a conntrack entry. The pod's requests
@@ -132,11 +124,8 @@ pub(super) fn render(rules: &Rules) -> String {
         let kind = name_prefix(kind);
         for level in 0..=levels {
             let attempt = format!("jump {kind}_try_{level}; ");
-            let attempts = attempt.repeat(if level < 2 {
-                0
-            } else {
-                MAX_ENDPOINT_SELECTION_ATTEMPTS
-            });
+            let attempts =
+                attempt.repeat(if level < 2 { 0 } else { MAX_ENDPOINT_SELECTION_ATTEMPTS });
             let last = if level < 2 { level } else { level - 1 };
             let _ = writeln!(
                 text,
@@ -154,10 +143,7 @@ pub(super) fn render(rules: &Rules) -> String {
             rules.pod.hosts.skip_outsiders("saddr")
         );
     }
-    format!(
-        "{text}chain translate {{ {}\n{lookups}}}\n",
-        Hook::SERVICES_OUT
-    )
+    format!("{text}chain translate {{ {}\n{lookups}}}\n", Hook::SERVICES_OUT)
 }
 
 /// Renders the maps, and for each level a chain that draws one index.
@@ -230,9 +216,7 @@ pub(super) fn render_lookup((family, is_node_port): ServiceFrontendKind) -> (Str
 pub(super) fn frontend_key(target: ServiceFrontend) -> Vec<ElementField> {
     let address = target.address.map(ElementField::Address).into_iter();
     let protocol = ElementField::Protocol(target.protocol.number());
-    address
-        .chain([protocol, ElementField::Port(target.port)])
-        .collect()
+    address.chain([protocol, ElementField::Port(target.port)]).collect()
 }
 
 pub(super) fn frontend_kind(target: ServiceFrontend) -> ServiceFrontendKind {
@@ -279,11 +263,7 @@ fn replace_endpoints(
                 Some(level) => format!("{kind}_pick_{level}"),
                 None => "no_endpoints".to_owned(),
             };
-            batch.add(
-                format!("{kind}_targets"),
-                key(None),
-                ElementValue::Goto(chain),
-            );
+            batch.add(format!("{kind}_targets"), key(None), ElementValue::Goto(chain));
         }
     }
     // Each map, and which of an endpoint's address and port it has.
@@ -305,10 +285,7 @@ fn replace_endpoints(
                 batch.delete(map(), key(Some(number)));
             }
             if let Some(new) = new {
-                let value = [
-                    ElementField::Address(new.ip()),
-                    ElementField::Port(new.port()),
-                ];
+                let value = [ElementField::Address(new.ip()), ElementField::Port(new.port())];
                 let value = ElementValue::Fields(value[fields.clone()].to_vec());
                 batch.add(map(), key(Some(number)), value);
             }

@@ -27,10 +27,7 @@ pub(crate) fn trigger_acks(
     let conntrack = ConntrackTable::tcp()?;
     for outgoing in TcpSockets::list()?.open {
         let on_wire = conntrack.get(outgoing)?.map(|it| it.on_wire(outgoing));
-        if let Some(incoming) = on_wire
-            .filter(|it| is_selected(*it))
-            .map(SocketPair::reversed)
-        {
+        if let Some(incoming) = on_wire.filter(|it| is_selected(*it)).map(SocketPair::reversed) {
             conntrack.disable_window_check(outgoing)?;
             write_to_tun(&build_keepalive(incoming)?)?;
         }
@@ -38,12 +35,7 @@ pub(crate) fn trigger_acks(
     Ok(())
 }
 
-fn build_keepalive(
-    SocketPair {
-        source,
-        destination,
-    }: SocketPair,
-) -> io::Result<Vec<u8>> {
+fn build_keepalive(SocketPair { source, destination }: SocketPair) -> io::Result<Vec<u8>> {
     let builder = match (source.ip(), destination.ip()) {
         (IpAddr::V4(from), IpAddr::V4(to)) => {
             PacketBuilder::ipv4(from.octets(), to.octets(), HOP_LIMIT)

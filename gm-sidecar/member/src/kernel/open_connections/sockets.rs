@@ -96,10 +96,7 @@ fn for_each(
     states: StateFlags,
     mut on_socket: impl FnMut(InetResponseHeader),
 ) -> io::Result<()> {
-    for (family, any) in [
-        (AF_INET, SocketId::new_v4()),
-        (AF_INET6, SocketId::new_v6()),
-    ] {
+    for (family, any) in [(AF_INET, SocketId::new_v4()), (AF_INET6, SocketId::new_v6())] {
         let states = StateFlags::from_bits_retain(states.bits());
         netlink::send(socket, build_request(family, states, any), NLM_F_DUMP)?;
         netlink::receive(socket, |message| {

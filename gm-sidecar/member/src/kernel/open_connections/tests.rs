@@ -21,9 +21,7 @@ impl Namespace {
     fn connect_to(&self, node: &Self, link: &str, prefix: &str, length: &str) {
         node.enter();
         let path = self.path();
-        ip(&format!(
-            "link add {link} up type veth peer eth0 netns {path}"
-        ));
+        ip(&format!("link add {link} up type veth peer eth0 netns {path}"));
         ip(&format!("address add {prefix}1/{length} dev {link}"));
         self.enter();
         ip("link set eth0 up");
@@ -43,9 +41,7 @@ fn connect_from(source: SocketAddr, target: SocketAddr) -> TcpStream {
 }
 
 fn reset(stream: TcpStream) {
-    SockRef::from(&stream)
-        .set_linger(Some(Duration::ZERO))
-        .expect("set");
+    SockRef::from(&stream).set_linger(Some(Duration::ZERO)).expect("set");
 }
 
 /// Sends bytes both ways on each connection. The server sends first.
@@ -53,8 +49,7 @@ fn exchange(connections: &[(TcpStream, TcpStream)], bytes: usize) {
     let mut buffer = vec![0; bytes];
     for (client, server) in connections {
         for (mut from, mut to) in [(server, client), (client, server)] {
-            to.set_read_timeout(Some(Duration::from_secs(30)))
-                .expect("set");
+            to.set_read_timeout(Some(Duration::from_secs(30))).expect("set");
             from.write_all(&buffer).expect("the connection is open");
             to.read_exact(&mut buffer).expect("the connection is open");
         }
@@ -64,16 +59,12 @@ fn exchange(connections: &[(TcpStream, TcpStream)], bytes: usize) {
 /// Sends a datagram to `service` and back. Returns the server that got it, and the source it saw.
 fn echo(client: &UdpSocket, service: SocketAddr, servers: &[UdpSocket; 2]) -> (usize, SocketAddr) {
     client.send_to(b"?", service).expect("sent");
-    let mut ready = servers
-        .each_ref()
-        .map(|it| PollFd::new(it.as_fd(), PollFlags::POLLIN));
+    let mut ready = servers.each_ref().map(|it| PollFd::new(it.as_fd(), PollFlags::POLLIN));
     assert_eq!(poll(&mut ready, 30_000_u16), Ok(1));
     let index = usize::from(ready[1].any() == Some(true));
     let (_, source) = servers[index].recv_from(&mut [0]).expect("received");
     servers[index].send_to(b"!", source).expect("sent");
-    client
-        .set_read_timeout(Some(Duration::from_secs(30)))
-        .expect("set");
+    client.set_read_timeout(Some(Duration::from_secs(30))).expect("set");
     assert_eq!(client.recv_from(&mut [0]).expect("an echo").1, service);
     (index, source)
 }
@@ -81,11 +72,8 @@ fn echo(client: &UdpSocket, service: SocketAddr, servers: &[UdpSocket; 2]) -> (u
 fn join_and_leave((clients, servers, length, service): Addresses) {
     let [client, node, server] = [(); 3].map(|()| Namespace::new());
     let service = SocketAddr::new(service.parse().expect("an address"), 80);
-    let address = |prefix: &str, last: u8| {
-        format!("{prefix}{last}")
-            .parse::<IpAddr>()
-            .expect("an address")
-    };
+    let address =
+        |prefix: &str, last: u8| format!("{prefix}{last}").parse::<IpAddr>().expect("an address");
     let header = family_keywords(Family::from_address(service.ip())).0;
     let translate = |hook: &str| {
         let rule = format!(
@@ -114,12 +102,8 @@ fn join_and_leave((clients, servers, length, service): Addresses) {
         [2, 3].map(|last| UdpSocket::bind((address(servers, last), 80)).expect("a server"));
     let unrelated = ConntrackTable::tcp().expect("opened");
     client.connect_to(&node, "client", clients, length);
-    let connect = |to| {
-        (
-            TcpStream::connect(to).expect("connected"),
-            listener.accept().expect("accepted").0,
-        )
-    };
+    let connect =
+        |to| (TcpStream::connect(to).expect("connected"), listener.accept().expect("accepted").0);
     let targets = [service, (address(servers, 2), 80).into()];
     let mut connections: Vec<_> = targets.into_iter().cycle().take(400).map(connect).collect();
     // Connections that share a source port, in either order. The node gives another port to those
@@ -149,9 +133,7 @@ fn join_and_leave((clients, servers, length, service): Addresses) {
     filter("no_new", "input", "meta l4proto tcp ct state new drop");
     exchange(&connections, 1);
     // The pod keeps the conntrack entries of closed connections for a while.
-    connections
-        .drain(connections.len() - 2..)
-        .for_each(|(client, _)| reset(client));
+    connections.drain(connections.len() - 2..).for_each(|(client, _)| reset(client));
     let (own, services) = ([2, 3].map(|last| address(clients, last)), [service].into());
     // While the node's entry exists, it changes the source port of a flow to the same endpoint.
     let keeps_port = |it| Some(echo(it, service, &echoes).1) == it.local_addr().ok();
@@ -165,9 +147,7 @@ fn join_and_leave((clients, servers, length, service): Addresses) {
     udp_flows::take_over(&node_udp, &own, &services).expect("adopted");
     assert_eq!(flows.each_ref().map(|it| echo(it, service, &echoes)), paths);
     assert_eq!(
-        take_over_node_nat(&unrelated, &own, &services, &BTreeSet::new())
-            .expect("listed")
-            .len(),
+        take_over_node_nat(&unrelated, &own, &services, &BTreeSet::new()).expect("listed").len(),
         203
     );
     std::thread::scope(|scope| {
@@ -186,10 +166,8 @@ fn join_and_leave((clients, servers, length, service): Addresses) {
     apply_nft_script("delete table inet encrypted").expect("committed");
 
     client.enter();
-    apply_nft_script(&format!(
-        "delete table {header} proxy; delete table inet no_new"
-    ))
-    .expect("committed");
+    apply_nft_script(&format!("delete table {header} proxy; delete table inet no_new"))
+        .expect("committed");
     stop_connection_tracking("pod").expect("released");
     exchange(&connections, 1);
     for (client, _) in connections {

@@ -55,9 +55,8 @@ pub fn take_over(
 pub fn remove_stale_node_entries(node: &ConntrackTable, addresses: &[IpAddr]) -> io::Result<()> {
     let flows = ConntrackTable::udp()?.find(is_translated)?.into_iter();
     for flow in flows.filter(|it| addresses.contains(&it.source.ip())) {
-        if let Some(entry) = node
-            .get(flow)?
-            .filter(|it| it.original == flow && it.translated.source == flow.source)
+        if let Some(entry) =
+            node.get(flow)?.filter(|it| it.original == flow && it.translated.source == flow.source)
         {
             stop_translating(node, flow, entry.translated)?;
         }
@@ -139,10 +138,7 @@ fn render_zone_rules(flows: &[SocketPair]) -> String {
              {ip} saddr . udp sport . udp dport @flows_{version} ct zone set {DRAINING_ZONE}; }}\n"
         ))
     };
-    [Family::V4, Family::V6]
-        .into_iter()
-        .filter_map(render)
-        .collect()
+    [Family::V4, Family::V6].into_iter().filter_map(render).collect()
 }
 
 #[cfg(test)]
@@ -176,10 +172,8 @@ mod tests {
                 client.recv(&mut [0; 8]).expect("a response");
             };
 
-            nft(
-                "table ip services { chain c { type nat hook output priority -100; \
-                ip daddr 10.96.0.7 dnat to 10.1.0.2; }; }",
-            );
+            nft("table ip services { chain c { type nat hook output priority -100; \
+                ip daddr 10.96.0.7 dnat to 10.1.0.2; }; }");
             let from = request(&endpoint);
             nft("flush chain ip services c");
             let mut unanswered = None;

@@ -72,11 +72,7 @@ impl Model {
     /// Returns whether the pass reported success.
     fn reconcile(&mut self, installed: &mut Installed, desired: &Ruleset, fault: Fault) -> bool {
         (self.fault, self.history) = (fault, Vec::new());
-        installed
-            .reconcile(desired, self)
-            .now_or_never()
-            .expect("no I/O")
-            .is_empty()
+        installed.reconcile(desired, self).now_or_never().expect("no I/O").is_empty()
     }
 }
 
@@ -113,16 +109,13 @@ fn states() -> Vec<(Ruleset, Installed, Model)> {
     let mut states = Vec::new();
     for plan in plans.into_iter().chain([closed]) {
         for members in [&[0, 2][..], &[0, 2, 3]] {
-            let (mut state, mut installed, mut model) = (
-                ruleset(plan.clone()),
-                Installed::default(),
-                Model::default(),
-            );
+            let (mut state, mut installed, mut model) =
+                (ruleset(plan.clone()), Installed::default(), Model::default());
             for index in members {
-                state.elements.peers.set(
-                    address(DESTINATIONS[*index]),
-                    Some(Peer::Member(Bidirectional)),
-                );
+                state
+                    .elements
+                    .peers
+                    .set(address(DESTINATIONS[*index]), Some(Peer::Member(Bidirectional)));
             }
             assert!(model.reconcile(&mut installed, &state, Fault::None));
             let expected = DESTINATIONS
@@ -141,9 +134,7 @@ fn no_failed_write_leaves_a_protected_flow_unguarded() {
     let states = states();
     let faults = (0..MAX_WRITES).flat_map(|it| [Fault::Once(it), Fault::From(it)]);
     let faults = Vec::from_iter(
-        faults
-            .chain([Firewall, Roster, Connections].map(Fault::Table))
-            .chain([Fault::None]),
+        faults.chain([Firewall, Roster, Connections].map(Fault::Table)).chain([Fault::None]),
     );
     for (from, (_, installed, before)) in states.iter().enumerate() {
         for (to, (desired, _, after)) in states.iter().enumerate() {
@@ -164,19 +155,13 @@ fn no_failed_write_leaves_a_protected_flow_unguarded() {
                 );
                 for flow in (0..4).filter(|it| after.fates()[*it] == Encrypted) {
                     if before.fates()[flow] == Encrypted {
-                        assert!(
-                            model.history.iter().all(|it| it[flow] != Plaintext),
-                            "{case}"
-                        );
+                        assert!(model.history.iter().all(|it| it[flow] != Plaintext), "{case}");
                     }
                     if succeeded || !matches!(fault, Fault::From(_)) {
                         assert_ne!(model.fates()[flow], Plaintext, "{case}");
                     }
                 }
-                assert!(
-                    model.reconcile(&mut installed, desired, Fault::None),
-                    "{case}"
-                );
+                assert!(model.reconcile(&mut installed, desired, Fault::None), "{case}");
                 assert!(
                     model.reconcile(&mut installed, desired, Fault::None)
                         && model.history.is_empty(),

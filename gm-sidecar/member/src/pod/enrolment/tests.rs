@@ -24,28 +24,16 @@ fn report(last_failure: Option<&str>) -> Report {
 }
 
 fn origin(name: &str) -> GroupOrigin {
-    GroupOrigin {
-        group_id: 7,
-        origin: name.to_owned(),
-    }
+    GroupOrigin { group_id: 7, origin: name.to_owned() }
 }
 
 #[test]
 fn renews_rejected_certificate_only_after_minimum_age() {
     let rejected = report(Some("AuthenticationFailed"));
     assert!(should_renew_early(&rejected, MIN_AGE_FOR_EARLY_RENEWAL));
-    assert!(!should_renew_early(
-        &rejected,
-        MIN_AGE_FOR_EARLY_RENEWAL / 2
-    ));
-    assert!(!should_renew_early(
-        &report(Some("NoAnswer")),
-        MIN_AGE_FOR_EARLY_RENEWAL
-    ));
-    assert!(!should_renew_early(
-        &report(None),
-        MIN_AGE_FOR_EARLY_RENEWAL
-    ));
+    assert!(!should_renew_early(&rejected, MIN_AGE_FOR_EARLY_RENEWAL / 2));
+    assert!(!should_renew_early(&report(Some("NoAnswer")), MIN_AGE_FOR_EARLY_RENEWAL));
+    assert!(!should_renew_early(&report(None), MIN_AGE_FOR_EARLY_RENEWAL));
 }
 
 /// Creates an `Enrolment` that keeps all its files in `home`.
@@ -106,10 +94,7 @@ fn reloads_replaced_pre_shared_key_without_config_change() {
     with_new_group.configuration["groups"] = json!([response.configuration["groups"][0], group]);
     assert!(enrolment.lacks_certificate(&with_new_group));
     let first = enrolment.apply_response(&response).expect("valid");
-    assert!(
-        first.recreated_groups.is_empty(),
-        "a group seen for the first time is not recreated"
-    );
+    assert!(first.recreated_groups.is_empty(), "a group seen for the first time is not recreated");
     let mut again = response.clone();
     for (origins, recreated) in [
         (vec![], vec![]),
@@ -158,10 +143,7 @@ async fn rate_limits_requests_after_immediate_empty_response() {
     mock_operator::start(directory.path(), router).await;
     let mut enrolment = enrolment(directory.path());
     enrolment.renew_at = Some(runtime::clock::now() + Duration::from_secs(3600));
-    enrolment.latest.set(Report {
-        ready: true,
-        ..Report::default()
-    });
+    enrolment.latest.set(Report { ready: true, ..Report::default() });
     let (updates, _feed) = mpsc::channel(1);
     let started = runtime::clock::now();
     let follower = tokio::spawn(enrolment.watch_config(None, updates));

@@ -52,8 +52,7 @@ impl RecipientQueue {
     /// Adds a recipient. If `blocked` is true, the rekey is not sent to this recipient until
     /// [`Self::unblock`] is called.
     pub(super) fn insert(&mut self, registration_id: u64, blocked: bool) {
-        self.progress
-            .insert(registration_id, RetransmitState::default());
+        self.progress.insert(registration_id, RetransmitState::default());
         if !blocked {
             self.queue.insert((None, registration_id));
         }
@@ -100,11 +99,8 @@ impl RecipientQueue {
     /// Returns the queued registration IDs, so that the caller can remove members that have left.
     /// Returns nothing if the queue is longer than `MAX_QUEUE_LEN_TO_SCAN`.
     pub(super) fn pending_ids_if_queue_is_short(&self) -> impl Iterator<Item = u64> + '_ {
-        let limit = if self.progress.len() <= MAX_QUEUE_LEN_TO_SCAN {
-            MAX_QUEUE_LEN_TO_SCAN
-        } else {
-            0
-        };
+        let limit =
+            if self.progress.len() <= MAX_QUEUE_LEN_TO_SCAN { MAX_QUEUE_LEN_TO_SCAN } else { 0 };
         self.progress.keys().copied().take(limit)
     }
 

@@ -28,10 +28,7 @@ impl Fixture {
     }
 
     fn with_batches(count: u16, acknowledges: bool, transport: &str, batch: u32) -> Self {
-        let mut fixture = Self {
-            state: State::new(),
-            commands: 0,
-        };
+        let mut fixture = Self { state: State::new(), commands: 0 };
         let policy = format!(
             r#"{{"name": "g", "groupId": {GROUP_ID}, "rekey": {{"transport": {transport}, "batchSize": {batch},
                 "retransmitAttempts": 1, "retransmitPeriodMs": 500, "acknowledgementTimeoutMs": 800}},
@@ -69,13 +66,7 @@ impl Fixture {
         let mut key = CommandKey([0; 16]);
         key.0[..2].copy_from_slice(&self.commands.to_be_bytes());
         let time = LogTime::from_millis(1_000 + u64::from(self.commands));
-        self.state.apply(&Command {
-            key,
-            time,
-            unix_ms: 0,
-            proposer: String::new(),
-            action,
-        });
+        self.state.apply(&Command { key, time, unix_ms: 0, proposer: String::new(), action });
     }
 
     fn rekey(&mut self, reason: RekeyReason, message_id: Option<u32>) {
@@ -90,11 +81,7 @@ impl Fixture {
         let generation = self.group().generation;
         self.apply(Action::Rekey(Box::new(Rekey {
             group_id: GROUP_ID,
-            expected: RekeyPrecondition {
-                generation,
-                spis_allocated: 0,
-                next_key_id: None,
-            },
+            expected: RekeyPrecondition { generation, spis_allocated: 0, next_key_id: None },
             reason,
             policy: None,
             new_associations: Vec::new(),
@@ -159,10 +146,7 @@ fn acknowledgements_free_batch_capacity() {
     );
     assert_eq!(fixture.run(&mut delivery, now).0, [(4, 1)]);
     assert_eq!(delivery.poll_timeout(), Some(now + BATCH_INTERVAL));
-    assert_eq!(
-        fixture.run(&mut delivery, now + BATCH_INTERVAL).0,
-        [(5, 1), (6, 1), (7, 1)]
-    );
+    assert_eq!(fixture.run(&mut delivery, now + BATCH_INTERVAL).0, [(5, 1), (6, 1), (7, 1)]);
     assert_eq!(delivery.acknowledged_count(1), Some(1));
 }
 
@@ -211,13 +195,7 @@ fn sends_twice_per_attempt_then_reports_unacknowledged_member() {
         }
     };
     assert_eq!(copies, [millis(0), millis(100), millis(800), millis(900)]);
-    assert_eq!(
-        finished,
-        [DeliveryReport {
-            number: 1,
-            unacknowledged: vec![1]
-        }]
-    );
+    assert_eq!(finished, [DeliveryReport { number: 1, unacknowledged: vec![1] }]);
     assert!(delivery.is_idle());
 }
 
@@ -231,13 +209,7 @@ fn member_without_ack_support_gets_all_attempts_and_is_not_reported() {
     assert_eq!(fixture.run(&mut delivery, now + millis(800)).0.len(), 1);
     let (sent, finished) = fixture.run(&mut delivery, now + millis(1_600));
     assert!(sent.is_empty());
-    assert_eq!(
-        finished,
-        [DeliveryReport {
-            number: 1,
-            unacknowledged: Vec::new()
-        }]
-    );
+    assert_eq!(finished, [DeliveryReport { number: 1, unacknowledged: Vec::new() }]);
 }
 
 #[test]
@@ -257,13 +229,7 @@ fn delivers_rekeys_to_each_member_in_order() {
     delivery.handle_acknowledgement(now, 1, 2);
     let (sent, finished) = fixture.run(&mut delivery, now);
     assert_eq!(sent, [(2, 2)]);
-    assert_eq!(
-        finished,
-        [DeliveryReport {
-            number: 1,
-            unacknowledged: Vec::new()
-        }]
-    );
+    assert_eq!(finished, [DeliveryReport { number: 1, unacknowledged: Vec::new() }]);
 }
 
 #[test]
@@ -321,10 +287,7 @@ fn delivery_does_not_wait_for_removed_member() {
     let (mut delivery, now) = (RekeyDelivery::default(), Instant::now());
     fixture.begin(&mut delivery, now);
     assert_eq!(fixture.run(&mut delivery, now).0.len(), 2);
-    fixture.apply(Action::RemoveMembers {
-        group_id: GROUP_ID,
-        registration_ids: vec![1],
-    });
+    fixture.apply(Action::RemoveMembers { group_id: GROUP_ID, registration_ids: vec![1] });
     assert!(delivery.handle_acknowledgement(now, 1, 2));
     assert_eq!(fixture.run(&mut delivery, now).1.len(), 1);
 }

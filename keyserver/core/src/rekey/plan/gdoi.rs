@@ -31,11 +31,9 @@ pub(super) fn build_groupkey_push(
     force_reregistration: bool,
     entropy: &mut dyn Entropy,
 ) -> Result<Option<Vec<u8>>, PlanError> {
-    let (Some(gdoi), Some(current_sa), Some(signing_key)) = (
-        &group.policy.registration.gdoi,
-        &group.rekey_sa,
-        &group.signing_key,
-    ) else {
+    let (Some(gdoi), Some(current_sa), Some(signing_key)) =
+        (&group.policy.registration.gdoi, &group.rekey_sa, &group.signing_key)
+    else {
         return Ok(None);
     };
     // Send nothing if there is no GDOI KEK yet, as in a group that has just enabled GDOI.
@@ -71,9 +69,7 @@ pub(super) fn build_groupkey_push(
     let message = PushMessage {
         sequence,
         deletes: &deletes,
-        update: payloads
-            .as_ref()
-            .map(|payloads| (&payloads.policy, &payloads.keys)),
+        update: payloads.as_ref().map(|payloads| (&payloads.policy, &payloads.keys)),
     };
     let datagram = sender::build_datagram(&message, &kek, &signer, entropy);
     datagram.map(Some).map_err(PlanError::Push)
@@ -93,10 +89,8 @@ fn may_move_traffic_between_sas(old: &GroupPolicy, new: &GroupPolicy) -> bool {
     let mut changed = all().filter(|it| old.contains(it) != new.contains(it));
     changed.any(|one| {
         all().any(|other| {
-            let networks = [
-                (one.1.source, other.1.source),
-                (one.1.destination, other.1.destination),
-            ];
+            let networks =
+                [(one.1.source, other.1.source), (one.1.destination, other.1.destination)];
             one != other && networks.iter().all(|(a, b)| a.contains(b) || b.contains(a))
         })
     })

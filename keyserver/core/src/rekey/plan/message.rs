@@ -43,9 +43,8 @@ pub(super) fn build_gsa_rekey(
     let signing_key = signing_key.ok_or(PlanError::NotEstablished)?;
     let (time, begins_epoch) = (planner.time, rekey.reason == RekeyReason::Epoch);
     let announced = rekey.rekey_sa.as_ref().filter(|_| !begins_epoch);
-    let exclusion = announced.map_or(Ok(MemberExclusion::None), |sa| {
-        build_member_exclusion(group, sa)
-    })?;
+    let exclusion =
+        announced.map_or(Ok(MemberExclusion::None), |sa| build_member_exclusion(group, sa))?;
 
     let mut entries = group_policy::current_and_staged_keys(associations, time);
     let incremental = can_omit_existing_keys(planner, rekey.reason);
@@ -57,19 +56,11 @@ pub(super) fn build_gsa_rekey(
     let rekey_sa_policy = |sa: &NewRekeySa| {
         group_policy::build_rekey_sa_policy(&sa.to_rekey_sa(time), policy, time, None)
     };
-    let data = entries
-        .iter()
-        .map(|it| group_policy::build_data_sa_policy(it, time));
-    let policies = announced
-        .map(rekey_sa_policy)
-        .into_iter()
-        .chain(data)
-        .collect();
+    let data = entries.iter().map(|it| group_policy::build_data_sa_policy(it, time));
+    let policies = announced.map(rekey_sa_policy).into_iter().chain(data).collect();
     let group_wide = group_policy::build_group_wide_policy(&GroupWideParams {
         policy,
-        revision: group
-            .policy_revision
-            .saturating_add(u64::from(rekey.policy.is_some())),
+        revision: group.policy_revision.saturating_add(u64::from(rekey.policy.is_some())),
         transport: &group.policy.rekey.transport,
         associations,
         pseudotime_ms: group.pseudotime_ms(time),
@@ -79,9 +70,7 @@ pub(super) fn build_gsa_rekey(
         // rekey message.
         include_access_list: rekey.policy.is_some()
             || !(planner.all_have_access_list || incremental),
-        next_signing_key: group
-            .announced_signing_key()
-            .filter(|_| !rekey.adopts_signing_key),
+        next_signing_key: group.announced_signing_key().filter(|_| !rekey.adopts_signing_key),
     });
     let gsa = group_policy::build_gsa_payload(policies, group_wide);
 
@@ -97,16 +86,10 @@ pub(super) fn build_gsa_rekey(
         .iter()
         .map(|entry| (entry.key.spi.into(), entry.key.keying_material.to_secret()))
         .collect();
-    let new_sa_key = announced.map(|sa| {
-        (
-            sa.spi,
-            keying_material::extract_gikev2_keys(&sa.keying_material),
-        )
-    });
-    let auth_key = group
-        .next_signing_key
-        .as_ref()
-        .filter(|_| rekey.adopts_signing_key && !excludes_all);
+    let new_sa_key =
+        announced.map(|sa| (sa.spi, keying_material::extract_gikev2_keys(&sa.keying_material)));
+    let auth_key =
+        group.next_signing_key.as_ref().filter(|_| rekey.adopts_signing_key && !excludes_all);
 
     let mut keys = KeyUpdate {
         data: secrets.iter().map(|(spi, secret)| (*spi, secret)).collect(),
@@ -127,11 +110,7 @@ pub(super) fn build_gsa_rekey(
         spi: current_sa.spi.into(),
         message_id,
         gsa: (!excludes_all).then_some(&gsa),
-        keys: if excludes_all {
-            KeyUpdate::default()
-        } else {
-            keys
-        },
+        keys: if excludes_all { KeyUpdate::default() } else { keys },
         deletes: &deletes,
         notifies: &[],
     };
@@ -141,12 +120,7 @@ pub(super) fn build_gsa_rekey(
         Some(planner.fragment_size).filter(|_| group.members.all_support_fragmentation());
     let current_sa_keys = keying_material::extract_rekey_sa_keys(&current_sa.keying_material)?;
     let signer = signing::load_private_key(signing_key)?;
-    Ok(sender::build(
-        &message,
-        &current_sa_keys,
-        &signer,
-        fragment_size,
-    )?)
+    Ok(sender::build(&message, &current_sa_keys, &signer, fragment_size)?)
 }
 
 /// Returns whether a rekey with this reason carries traffic keys.
@@ -183,10 +157,7 @@ fn can_omit_existing_keys(planner: &RekeyPlanner<'_>, reason: RekeyReason) -> bo
 fn build_delete_payloads(rekey: &Rekey) -> Vec<Delete> {
     let spis: Vec<Spi> = rekey.retired.iter().map(|(spi, _)| (*spi).into()).collect();
     spis.chunks(MAX_SPIS_PER_DELETE)
-        .map(|spis| Delete::Data {
-            protocol: ProtocolId::ESP,
-            spis: spis.to_vec(),
-        })
+        .map(|spis| Delete::Data { protocol: ProtocolId::ESP, spis: spis.to_vec() })
         .collect()
 }
 
@@ -197,10 +168,9 @@ fn build_member_exclusion(group: &Group, sa: &NewRekeySa) -> Result<MemberExclus
     let mut tree = group.tree.try_clone_tree()?;
     let change = update.to_tree_change();
     tree.apply(&change)?;
-    let keys = match tree.build_exclusion_keys(
-        &change,
-        &keying_material::extract_gikev2_keys(&sa.keying_material),
-    ) {
+    let keys = match tree
+        .build_exclusion_keys(&change, &keying_material::extract_gikev2_keys(&sa.keying_material))
+    {
         Ok(keys) => keys,
         Err(KeyTreeError::Malformed) if tree.occupied_leaves().next().is_none() => {
             return Ok(MemberExclusion::AllMembers);
@@ -210,8 +180,5 @@ fn build_member_exclusion(group: &Group, sa: &NewRekeySa) -> Result<MemberExclus
     if keys.sa_keys.is_empty() {
         return Ok(MemberExclusion::AllMembers);
     }
-    Ok(MemberExclusion::Wrapped {
-        sa_keys: keys.sa_keys,
-        wrap_keys: keys.wrap_keys,
-    })
+    Ok(MemberExclusion::Wrapped { sa_keys: keys.sa_keys, wrap_keys: keys.wrap_keys })
 }

@@ -41,20 +41,15 @@ impl RekeyDraft<'_> {
         let mut random = [0; 2];
         self.entropy.fill(&mut random);
         let extra = usize::from(u16::from_be_bytes(random)) % SPI_SKIP_JITTER;
-        let skipped = self
-            .spis
-            .by_ref()
-            .take(MIN_SPIS_TO_SKIP_AFTER_RESTORE + extra);
-        self.rekey
-            .traffic_keys
-            .extend(skipped.map(|spi| NewTrafficKey {
-                association: slot.association.number,
-                family: if encrypts_ipv6 { 4 } else { 6 },
-                spi,
-                keying_material: SecretBytes::new(Vec::new()),
-                activates: LogTime::ZERO,
-                ends: LogTime::ZERO.plus_millis(1),
-            }));
+        let skipped = self.spis.by_ref().take(MIN_SPIS_TO_SKIP_AFTER_RESTORE + extra);
+        self.rekey.traffic_keys.extend(skipped.map(|spi| NewTrafficKey {
+            association: slot.association.number,
+            family: if encrypts_ipv6 { 4 } else { 6 },
+            spi,
+            keying_material: SecretBytes::new(Vec::new()),
+            activates: LogTime::ZERO,
+            ends: LogTime::ZERO.plus_millis(1),
+        }));
     }
 
     /// Generates the initial traffic keys of each active SA whose number passes `is_selected`.
@@ -67,17 +62,11 @@ impl RekeyDraft<'_> {
         is_selected: impl Fn(u16) -> bool,
     ) -> Result<(), PlanError> {
         let associations = self.group.security_associations_after_rekey(&self.rekey);
-        for slot in associations
-            .required_key_chains()
-            .filter(|it| is_selected(it.association.number))
+        for slot in
+            associations.required_key_chains().filter(|it| is_selected(it.association.number))
         {
             let expires_at = self.add_traffic_key(&slot, self.time.plus_millis(delay_ms))?;
-            self.add_future_keys(
-                &slot,
-                expires_at,
-                0,
-                usize::from(self.policy.prestaged_keys),
-            )?;
+            self.add_future_keys(&slot, expires_at, 0, usize::from(self.policy.prestaged_keys))?;
         }
         Ok(())
     }
@@ -131,10 +120,7 @@ impl RekeyDraft<'_> {
             // keys that already activate by then, such as those from a recent rekey.
             let mut last_expiry = None;
             let mut staged = 0;
-            for key in chain
-                .into_iter()
-                .flat_map(|chain| chain.upcoming_keys(activation_time))
-            {
+            for key in chain.into_iter().flat_map(|chain| chain.upcoming_keys(activation_time)) {
                 let activates = last_expiry.map_or(activation_time, |expires_at| {
                     schedule::next_key_activation_time(self.policy, expires_at)
                 });
@@ -142,11 +128,7 @@ impl RekeyDraft<'_> {
                 staged += usize::from(last_expiry.is_some());
                 last_expiry = Some(expires_at);
                 let spi = key.spi;
-                self.rekey.rescheduled.push(RescheduledKey {
-                    spi,
-                    activates,
-                    ends: expires_at,
-                });
+                self.rekey.rescheduled.push(RescheduledKey { spi, activates, ends: expires_at });
             }
             let last_expiry = match last_expiry {
                 Some(expires_at) => expires_at,
@@ -173,12 +155,8 @@ impl RekeyDraft<'_> {
     ) -> Result<(), PlanError> {
         // If the rekey is late, shorten the activation delay, so that the new key activates before
         // the old key expires.
-        let halfway = self
-            .time
-            .plus_millis(last_expiry.millis_since(self.time) / 2);
-        let earliest = self
-            .time_after_delay(self.policy.activation_delay_ms)
-            .min(halfway);
+        let halfway = self.time.plus_millis(last_expiry.millis_since(self.time) / 2);
+        let earliest = self.time_after_delay(self.policy.activation_delay_ms).min(halfway);
         for _ in staged..target_count {
             last_expiry = self.add_traffic_key(
                 slot,

@@ -23,21 +23,18 @@ impl KeyServer {
         entropy: &mut dyn Entropy,
     ) -> AdminRequestId {
         let group = self.state.group(group_id);
-        let departed: Vec<&Member> = registration_ids
-            .iter()
-            .filter_map(|id| group?.members.get(*id))
-            .collect();
+        let departed: Vec<&Member> =
+            registration_ids.iter().filter_map(|id| group?.members.get(*id)).collect();
         if departed.is_empty() {
             return self.admin_requests.respond_immediately(AdminResponse::Done);
         }
         let name = self.group_name(group_id);
-        self.audit
-            .extend(departed.iter().map(|member| AuditEvent::Left {
-                group: name.clone(),
-                identity: member.identity.to_string(),
-                remote: member.remote,
-                policy_unusable: false,
-            }));
+        self.audit.extend(departed.iter().map(|member| AuditEvent::Left {
+            group: name.clone(),
+            identity: member.identity.to_string(),
+            remote: member.remote,
+            policy_unusable: false,
+        }));
         let ids = departed.iter().map(|member| member.registration_id);
         let key = self.propose_member_removal(now, group_id, ids.collect(), entropy);
         self.admin_requests.add_pending_request(Some(key))

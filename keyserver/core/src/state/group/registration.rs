@@ -27,10 +27,7 @@ impl Group {
         // with remote port 0. Exempt such placeholders from this check.
         if self.policy.registration.is_gdoi_only()
             && request.remote.port() != 0
-            && !request
-                .other_names
-                .iter()
-                .any(MemberIdentity::is_gdoi_member_marker)
+            && !request.other_names.iter().any(MemberIdentity::is_gdoi_member_marker)
         {
             return Outcome::Refused(CommandError::Overtaken);
         }
@@ -49,10 +46,9 @@ impl Group {
         };
         let previous = existing.map(|m| (m.registration_id, m.leaf, m.epoch));
         let leaf = match previous {
-            Some((_, leaf, epoch)) if epoch == self.epoch => self
-                .tree
-                .replace_leaf_key(leaf, &request.tree_entropy)
-                .map(|()| leaf),
+            Some((_, leaf, epoch)) if epoch == self.epoch => {
+                self.tree.replace_leaf_key(leaf, &request.tree_entropy).map(|()| leaf)
+            }
             _ => self.tree.add_member(&request.tree_entropy),
         };
         let Some(leaf) = leaf else {
@@ -97,10 +93,7 @@ impl Group {
             }
         }
         self.pseudotime_origin.get_or_insert(context.time);
-        Outcome::Registered {
-            registration_id: context.next_registration_id,
-            replaced,
-        }
+        Outcome::Registered { registration_id: context.next_registration_id, replaced }
     }
 
     /// Reserves a block of Sender-IDs that one key server can assign while Raft has no quorum.

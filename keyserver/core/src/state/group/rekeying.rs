@@ -42,10 +42,7 @@ impl Group {
         }
         // Reject a fragmented rekey unless all members support IKE fragmentation. A member without
         // support may have registered after the rekey was built.
-        let fragmented = rekey
-            .message
-            .as_ref()
-            .is_some_and(RekeyDatagrams::is_fragmented);
+        let fragmented = rekey.message.as_ref().is_some_and(RekeyDatagrams::is_fragmented);
         if fragmented && !self.members.all_support_fragmentation() {
             return Err(Outcome::Superseded);
         }
@@ -120,8 +117,7 @@ impl Group {
                 // Apply the key tree update. This cannot fail, because `check_rekey` verified that
                 // the update matches the current tree.
                 if self.tree.apply(update).is_ok() {
-                    self.members
-                        .release_key_tree_leaves(update.removed_leaves());
+                    self.members.release_key_tree_leaves(update.removed_leaves());
                     self.exclusion_wanted = false;
                 }
             }
@@ -160,10 +156,7 @@ impl Group {
             }
             number
         });
-        Outcome::Rekeyed {
-            generation: self.generation,
-            number,
-        }
+        Outcome::Rekeyed { generation: self.generation, number }
     }
 
     /// Returns the members that must receive a new signing key before the key server signs with it.
@@ -224,11 +217,7 @@ impl Group {
     }
 
     pub(in crate::state) fn mark_delivered(&mut self, number: u64, unacknowledged: &[u64]) {
-        let Some(rekey) = self
-            .sent
-            .mark_delivered(number, unacknowledged.len())
-            .cloned()
-        else {
+        let Some(rekey) = self.sent.mark_delivered(number, unacknowledged.len()).cloned() else {
             return;
         };
         // Record which members have received the next signing key. Skip multicast rekeys, because
@@ -248,15 +237,11 @@ impl Group {
             self.remove_members(&gdoi_members);
         }
         if rekey.epoch == self.epoch {
-            self.members
-                .update_missed_rekeys(unacknowledged, |member| rekey.has_recipient(member));
+            self.members.update_missed_rekeys(unacknowledged, |member| rekey.has_recipient(member));
         } else if rekey.reason == RekeyReason::Epoch {
             // This rekey told all members to re-register. Their old registrations were kept only to
             // deliver it, so remove them now.
-            let recipients = self
-                .members
-                .iter()
-                .filter(|member| rekey.has_recipient(member));
+            let recipients = self.members.iter().filter(|member| rekey.has_recipient(member));
             let outdated: Vec<u64> = recipients.map(|member| member.registration_id).collect();
             for id in outdated {
                 self.members.remove(id);
@@ -289,10 +274,9 @@ mod tests {
             assert!(group.associations.insert(number, association.clone()));
         }
         let check = |numbers: &[u16]| {
-            let added = numbers.iter().map(|number| NewSecurityAssociation {
-                number: *number,
-                name: "all".to_owned(),
-            });
+            let added = numbers
+                .iter()
+                .map(|number| NewSecurityAssociation { number: *number, name: "all".to_owned() });
             group.check_rekey(&Rekey {
                 group_id: 7,
                 expected: RekeyPrecondition {

@@ -34,9 +34,7 @@ fn issue_certificate(name: &str) -> PeerCertificate {
     let leaf = leaf.signed_by(&key, &ca).expect("a certificate");
     let anchors = TrustAnchors::new([ca.der().to_vec()]).expect("valid trust anchors");
     let leaf: &[u8] = leaf.der();
-    anchors
-        .verify_chain(&[leaf], START_UNIX_MS / 1_000)
-        .expect("valid")
+    anchors.verify_chain(&[leaf], START_UNIX_MS / 1_000).expect("valid")
 }
 
 impl World {

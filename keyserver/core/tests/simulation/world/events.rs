@@ -40,11 +40,7 @@ impl World {
                 .min()
                 .filter(|due| *due <= end);
             let routers = self.routers.values().filter_map(Router::poll_timeout);
-            let due = due
-                .into_iter()
-                .chain(routers)
-                .min()
-                .filter(|due| *due <= end);
+            let due = due.into_iter().chain(routers).min().filter(|due| *due <= end);
             let Some(due) = due else {
                 self.now = end;
                 self.settle();
@@ -74,10 +70,8 @@ impl World {
             }
         }
         for member in self.members.values_mut() {
-            while let Some(datagram) = member
-                .initiator
-                .as_mut()
-                .and_then(|initiator| initiator.poll_transmit())
+            while let Some(datagram) =
+                member.initiator.as_mut().and_then(|initiator| initiator.poll_transmit())
             {
                 self.network.push_back(datagram);
                 progress = true;
@@ -118,11 +112,7 @@ impl World {
         }
         while let Some(event) = self.nodes[index].server.poll_audit_event() {
             progress = true;
-            if let AuditEvent::SigningKeyNeeded {
-                group_id,
-                algorithm,
-                ..
-            } = &event
+            if let AuditEvent::SigningKeyNeeded { group_id, algorithm, .. } = &event
                 && self.generates_signing_keys
             {
                 self.signing_key_requesters.push(index);
@@ -149,11 +139,7 @@ impl World {
 
     pub(super) fn apply_log(&mut self) -> bool {
         let mut progress = false;
-        for node in self
-            .nodes
-            .iter_mut()
-            .filter(|node| node.up && node.receives_log)
-        {
+        for node in self.nodes.iter_mut().filter(|node| node.up && node.receives_log) {
             while let Some(bytes) = self.log.get(node.applied) {
                 let command = Command::decode(bytes).expect("a command");
                 let index = u64::try_from(node.applied).expect("the log index fits in u64") + 1;
@@ -164,10 +150,9 @@ impl World {
                     &mut self.entropy,
                 );
                 match self.outcomes.get(node.applied) {
-                    Some(known) => assert_eq!(
-                        known, &outcome,
-                        "every key server comes to the same outcome"
-                    ),
+                    Some(known) => {
+                        assert_eq!(known, &outcome, "every key server comes to the same outcome")
+                    }
                     None => self.outcomes.push(outcome),
                 }
                 node.applied += 1;
@@ -184,13 +169,10 @@ impl World {
         let min_applied = u64::try_from(min_applied).expect("the log index fits in u64");
         let mut progress = false;
         for node in self.nodes.iter_mut().filter(|node| node.up) {
-            if let Some(index) = node
-                .server
-                .pending_replication_index()
-                .filter(|it| *it <= min_applied)
+            if let Some(index) =
+                node.server.pending_replication_index().filter(|it| *it <= min_applied)
             {
-                node.server
-                    .update_replicated_index(self.now, index, &mut self.entropy);
+                node.server.update_replicated_index(self.now, index, &mut self.entropy);
                 progress = true;
             }
         }
@@ -249,9 +231,7 @@ impl World {
             return;
         }
         assert!(
-            self.members
-                .values()
-                .all(|member| member.failures.is_empty()),
+            self.members.values().all(|member| member.failures.is_empty()),
             "every attempt to register succeeds"
         );
         let active_members: Vec<&Member> = self

@@ -168,10 +168,8 @@ impl Member {
         entropy: &mut SeededEntropy,
     ) -> Vec<Transmit> {
         let bytes = &datagram.payload;
-        if let Some(receiver) = self
-            .receiver
-            .as_mut()
-            .filter(|receiver| receiver.matches_message_spi(bytes))
+        if let Some(receiver) =
+            self.receiver.as_mut().filter(|receiver| receiver.matches_message_spi(bytes))
         {
             let acknowledgement = match receiver.handle_rekey(now, bytes) {
                 Ok(RekeyOutcome::Accepted(mut accepted)) => {
@@ -190,11 +188,8 @@ impl Member {
                     None
                 }
             };
-            let response = |payload| Transmit {
-                local: self.address,
-                remote: datagram.local,
-                payload,
-            };
+            let response =
+                |payload| Transmit { local: self.address, remote: datagram.local, payload };
             return acknowledgement.map(response).into_iter().collect();
         }
         if let Some(initiator) = &mut self.initiator {
@@ -228,16 +223,9 @@ impl Member {
             .values()
             .flat_map(|key| [key.activates_at, key.expires_at])
             .filter(|at| *at > now);
-        let initiator = self
-            .initiator
-            .as_ref()
-            .and_then(|it| it.poll_timeout())
-            .map(|(due, _)| due);
-        let receiver = self
-            .receiver
-            .as_ref()
-            .and_then(|it| it.poll_timeout())
-            .map(|(due, _)| due);
+        let initiator =
+            self.initiator.as_ref().and_then(|it| it.poll_timeout()).map(|(due, _)| due);
+        let receiver = self.receiver.as_ref().and_then(|it| it.poll_timeout()).map(|(due, _)| due);
         boundaries.chain(initiator).chain(receiver).min()
     }
 
@@ -247,8 +235,7 @@ impl Member {
                 initiator::Event::Registered(registration) => self.install(now, *registration),
                 initiator::Event::Rejected(rejection) => self.rejection = Some(rejection),
                 initiator::Event::RegistrationUnusable(rule) => {
-                    self.failures
-                        .push(initiator::InitiatorError::InvalidPolicyOrKeys(rule));
+                    self.failures.push(initiator::InitiatorError::InvalidPolicyOrKeys(rule));
                 }
                 initiator::Event::Failed(error) => self.failures.push(error),
                 initiator::Event::Deleted => self.ike_sa_closed = true,
@@ -283,9 +270,7 @@ impl Member {
             if let Some(first_activation) =
                 first_activation.filter(|first_activation| *first_activation > now)
             {
-                key.expires_at = key
-                    .expires_at
-                    .min(first_activation + self.deactivation_delay);
+                key.expires_at = key.expires_at.min(first_activation + self.deactivation_delay);
                 self.keys.entry(spi).or_insert(key);
             }
         }
@@ -318,22 +303,17 @@ impl Member {
         if let Some(policy) = gsa.rekey_sa_policy() {
             let destination = &policy.destination;
             let address = destination.addresses.start();
-            self.rekey_group = address
-                .is_multicast()
-                .then(|| SocketAddr::new(address, destination.ports.start));
+            self.rekey_group =
+                address.is_multicast().then(|| SocketAddr::new(address, destination.ports.start));
         }
         for policy in &gsa.policies {
             let SaPolicy::Data(policy) = policy else {
                 continue;
             };
-            let material = data
-                .iter()
-                .find(|(spi, _)| *spi == policy.spi)
-                .expect("a key for each policy");
-            let has_attributes = [
-                policy.activation_delay_ms.is_some(),
-                policy.association.is_some(),
-            ];
+            let material =
+                data.iter().find(|(spi, _)| *spi == policy.spi).expect("a key for each policy");
+            let has_attributes =
+                [policy.activation_delay_ms.is_some(), policy.association.is_some()];
             assert_eq!(has_attributes, [self.private_extensions; 2]);
             let delay = u64::from(policy.activation_delay_ms.unwrap_or_default());
             let lifetime = u64::from(policy.lifetime_seconds.expect("a lifetime"));

@@ -103,11 +103,7 @@ impl Router {
             );
             return None;
         }
-        if let Some(receiver) = self
-            .receiver
-            .as_mut()
-            .filter(|it| it.matches_message_spi(bytes))
-        {
+        if let Some(receiver) = self.receiver.as_mut().filter(|it| it.matches_message_spi(bytes)) {
             let acknowledgement = match receiver.handle_message(now, bytes) {
                 Ok(PushOutcome::Accepted(mut accepted)) => {
                     let acknowledgement = accepted.acknowledgement.take();
@@ -204,10 +200,7 @@ impl Router {
             let expiry = now + Duration::from_secs(tek.lifetime_seconds.into());
             let key = (key.encryption.as_bytes().to_vec(), expiry);
             let previous = self.keys.insert(tek.spi, key);
-            assert!(
-                previous.is_none(),
-                "a router must not receive the same TEK twice"
-            );
+            assert!(previous.is_none(), "a router must not receive the same TEK twice");
         }
     }
 }

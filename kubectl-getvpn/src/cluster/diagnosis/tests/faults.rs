@@ -38,10 +38,7 @@ fn dead_node_is_named_instead_of_its_pods() {
     });
     let objects = Vec::from_iter(findings.iter().map(|it| it.object.as_str()));
     assert_eq!(objects, ["Node/dead", "Pod/web-1"]);
-    assert!(
-        findings[0].message.ends_with(": `wan-ks-0`, `web-0`"),
-        "{findings:?}"
-    );
+    assert!(findings[0].message.ends_with(": `wan-ks-0`, `web-0`"), "{findings:?}");
     assert!(!findings[1].remedy.contains("permission"), "{findings:?}");
 }
 
@@ -61,38 +58,25 @@ fn pending_volume_is_named_unless_the_pod_fits_no_node() {
             ..NamespaceSnapshot::default()
         }
     };
-    for scheduler in [
-        None,
-        Some("pod has unbound immediate PersistentVolumeClaims"),
-    ] {
+    for scheduler in [None, Some("pod has unbound immediate PersistentVolumeClaims")] {
         assert_eq!(reasons(&snapshot(scheduler)), ["VolumePending"]);
     }
     let finding = &diagnose(&snapshot(None))[0];
     assert_eq!(finding.object, "PersistentVolumeClaim/state-wan-ks-0");
     assert!(finding.message.ends_with("no such class"), "{finding:?}");
-    assert_eq!(
-        reasons(&snapshot(Some("3 Insufficient cpu"))),
-        ["Unschedulable"]
-    );
+    assert_eq!(reasons(&snapshot(Some("3 Insufficient cpu"))), ["Unschedulable"]);
 }
 
 #[test]
 fn logs_are_not_recommended_for_pods_that_never_started() {
     let waiting = json!({"name": "key-server", "state": {"waiting": {"reason": "ErrImagePull"}}});
     let findings = diagnose(&NamespaceSnapshot {
-        pods: vec![pod(
-            "wan-ks-0",
-            "a",
-            json!({"containerStatuses": [waiting]}),
-        )],
+        pods: vec![pod("wan-ks-0", "a", json!({"containerStatuses": [waiting]}))],
         key_servers: vec![json!({"group": "wan", "error": "no key server is running"})],
         ..NamespaceSnapshot::default()
     });
     assert_eq!(findings.len(), 2, "{findings:?}");
-    assert!(
-        findings.iter().all(|it| !it.remedy.contains("logs")),
-        "{findings:?}"
-    );
+    assert!(findings.iter().all(|it| !it.remedy.contains("logs")), "{findings:?}");
 }
 
 #[test]
@@ -112,11 +96,7 @@ fn a_flow_that_failed_just_now_is_a_problem_and_names_its_peer() {
             ..snapshot()
         });
         assert_eq!(findings[0].severity, severity);
-        assert!(
-            findings[0]
-                .message
-                .contains("most recently to 10.96.0.7 TCP 80")
-        );
+        assert!(findings[0].message.contains("most recently to 10.96.0.7 TCP 80"));
     }
 }
 
@@ -133,11 +113,7 @@ fn drops_are_a_problem_only_while_their_counters_grow() {
             later_reports: dropped(later).members.into_iter().collect(),
             ..dropped(3)
         };
-        Vec::from_iter(
-            diagnose(&snapshot)
-                .into_iter()
-                .map(|it| (it.reason, it.severity)),
-        )
+        Vec::from_iter(diagnose(&snapshot).into_iter().map(|it| (it.reason, it.severity)))
     };
     let finding = |reason: &str, severity| (reason.to_owned(), severity);
     assert_eq!(
@@ -148,22 +124,14 @@ fn drops_are_a_problem_only_while_their_counters_grow() {
             finding("unknown_spi", Severity::Note),
         ]
     );
-    assert_eq!(
-        severities(3),
-        ["clear_outbound", "replayed"].map(|it| finding(it, Severity::Note))
-    );
+    assert_eq!(severities(3), ["clear_outbound", "replayed"].map(|it| finding(it, Severity::Note)));
 }
 
 #[test]
 fn cause_of_a_cut_off_is_printed() {
-    let findings = diagnose(&with_member(
-        json!({"cutOff": "table `strict` drops UDP 4500"}),
-    ));
+    let findings = diagnose(&with_member(json!({"cutOff": "table `strict` drops UDP 4500"})));
     assert_eq!(findings[0].reason, "PodCutOff");
-    assert!(
-        findings[0].message.ends_with("drops UDP 4500"),
-        "{findings:?}"
-    );
+    assert!(findings[0].message.ends_with("drops UDP 4500"), "{findings:?}");
 }
 
 #[test]

@@ -29,12 +29,8 @@ use crate::command::{CommandError, exit_code_for_checks};
 /// Time for which an obstacle must last, because each operator sees the other's changes late.
 const OBSTACLE_DURATION: Duration = Duration::from_secs(5);
 /// The reasons with which a link that has not started is withdrawn.
-const REFUSALS: [&str; 4] = [
-    REASON_REFUSED,
-    REASON_UNREACHABLE,
-    REASON_UNROUTED,
-    REASON_MEMBERS_UNFIT,
-];
+const REFUSALS: [&str; 4] =
+    [REASON_REFUSED, REASON_UNREACHABLE, REASON_UNROUTED, REASON_MEMBERS_UNFIT];
 
 /// What one cluster declares.
 struct Declaration {
@@ -97,11 +93,8 @@ async fn prepare(
     }
     let (first_site, to_first) = describe_cluster(&first, args).await?;
     let (second_site, to_second) = describe_cluster(&second, args).await?;
-    let pair = [
-        (first, first_site, to_second),
-        (second, second_site, to_first),
-    ]
-    .map(|(end, site, link)| Declaration { end, site, link });
+    let pair = [(first, first_site, to_second), (second, second_site, to_first)]
+        .map(|(end, site, link)| Declaration { end, site, link });
     for declaration in &pair {
         declaration.check(arguments.output).await?;
     }
@@ -152,10 +145,7 @@ async fn describe_cluster(end: &End, args: &AddLinkArgs) -> Result<(Site, Link),
 /// Clouds and tools put an account or a user before the cluster's name.
 pub(super) fn derive_site_name(context: &str) -> Result<String, String> {
     let name = context.rsplit(['/', '_', '@', ':']).next();
-    parse_site_name(
-        name.and_then(|name| name.split('.').next())
-            .unwrap_or(context),
-    )
+    parse_site_name(name.and_then(|name| name.split('.').next()).unwrap_or(context))
 }
 
 impl Declaration {
@@ -174,16 +164,10 @@ impl Declaration {
         }
         let nodes = list_nodes(&end.connection).await?;
         let nodes = (nodes.iter()).flat_map(|node| pod_location_for_node(node).node_addresses);
-        let local = LocalAddresses {
-            nodes: nodes.collect(),
-            ..LocalAddresses::default()
-        };
+        let local = LocalAddresses { nodes: nodes.collect(), ..LocalAddresses::default() };
         check_link(&self.site, &self.link, &spec.links, &local)
             .map_err(|problem| end.refuse(problem))?;
-        let session = ClusterSession {
-            connection: end.connection.clone(),
-            output,
-        };
+        let session = ClusterSession { connection: end.connection.clone(), output };
         if translates_services_in_sockets(&session.read_network_state().await?) {
             runtime::print_error!(
                 "note: {}: Cilium translates Services in the pods' sockets, so shared Services have only local endpoints there; set `socketLB.hostNamespaceOnly=true` in its chart",
@@ -255,10 +239,8 @@ async fn wait_until_established(
     let subject = format!("link {}-{}", pair[0].site.name, pair[1].site.name);
     let mut blocked_since = None;
     let check = async || {
-        let groups: [GetVpnGroup; 2] = [
-            pair[0].end.read_group().await?,
-            pair[1].end.read_group().await?,
-        ];
+        let groups: [GetVpnGroup; 2] =
+            [pair[0].end.read_group().await?, pair[1].end.read_group().await?];
         let mut links = Vec::new();
         for (declaration, group) in pair.iter().zip(&groups) {
             let context = &declaration.end.context;
@@ -272,9 +254,7 @@ async fn wait_until_established(
                     links.push(link);
                 }
                 Ok(None) => {
-                    return Ok(Err(format!(
-                        "the operator of {context} ignores links; upgrade it"
-                    )));
+                    return Ok(Err(format!("the operator of {context} ignores links; upgrade it")));
                 }
                 Err(state) => return Ok(Err(format!("{state} of {context}"))),
             }
@@ -335,10 +315,7 @@ mod tests {
         for (context, name) in [
             ("west", Some("west")),
             ("kind-West", Some("kind-west")),
-            (
-                "arn:aws:eks:eu-west-1:123456789012:cluster/west",
-                Some("west"),
-            ),
+            ("arn:aws:eks:eu-west-1:123456789012:cluster/west", Some("west")),
             ("gke_shop_europe-west1_west", Some("west")),
             ("admin@west.eu-west-1.eksctl.io", Some("west")),
             ("1st", None),

@@ -43,10 +43,7 @@ pub(super) async fn run(
     let name = |end: Option<&End>, context: &str| {
         (end.and_then(End::site_name)).or_else(|| derive_site_name(context).ok())
     };
-    let names = [
-        name(second.as_ref(), &pair.second),
-        name(Some(&first), &pair.first),
-    ];
+    let names = [name(second.as_ref(), &pair.second), name(Some(&first), &pair.first)];
     let ends = [Some(&first), second.as_ref()].into_iter().zip(&names);
     let ends = ends.filter_map(|(end, name)| end.zip(name.as_deref()));
     let ends = Vec::from_iter(ends.filter(|(end, name)| end.has_link(name)));
@@ -58,10 +55,7 @@ pub(super) async fn run(
         return Err(first.refuse(problem));
     }
     for (end, name) in &ends {
-        let tried = end
-            .dry_run()
-            .write(|group| remove_link(group, name, now))
-            .await;
+        let tried = end.dry_run().write(|group| remove_link(group, name, now)).await;
         tried.map_err(ClusterError::into_refusal)?;
     }
     for (end, name) in &ends {
@@ -80,10 +74,7 @@ pub(super) async fn run(
             false => Err(describe_ends(&Vec::from_iter(&links))),
         })
     };
-    let subject = format!(
-        "removal of the link between {} and {}",
-        pair.first, pair.second
-    );
+    let subject = format!("removal of the link between {} and {}", pair.first, pair.second);
     let advice = "The operators continue by themselves; --now skips the remaining steps";
     if !wait_until_or_advise(&subject, deadline, advice, is_gone).await? {
         return Ok(exit_code_for_checks(false));
@@ -119,10 +110,7 @@ fn remove_link(group: &mut GetVpnGroup, site: &str, now: bool) {
         let generation = group.metadata.generation.unwrap_or(0) + i64::from(group.spec != before);
         group.annotations_mut().extend([
             (ABANDON_ANNOTATION.to_owned(), site.to_owned()),
-            (
-                ABANDON_GENERATION_ANNOTATION.to_owned(),
-                generation.to_string(),
-            ),
+            (ABANDON_GENERATION_ANNOTATION.to_owned(), generation.to_string()),
         ]);
     }
 }

@@ -71,16 +71,12 @@ pub(super) async fn choose_namespaces(
         print_error!("Skipping {name}, which {}.", to_single_line(reason));
     }
     if chosen.is_empty() {
-        return Err(ClusterError::Usage(
-            "no namespace is left to protect".to_owned(),
-        ));
+        return Err(ClusterError::Usage("no namespace is left to protect".to_owned()));
     }
     let count = counted(chosen.len(), "namespace", "namespaces");
     print_error!("To be protected: {}.", chosen.join(", "));
     if !(arguments.yes || arguments.dry_run) {
-        confirm(&format!(
-            "Protect {count}? Namespaces that are created later stay unprotected."
-        ))?;
+        confirm(&format!("Protect {count}? Namespaces that are created later stay unprotected."))?;
     }
     Ok(chosen)
 }

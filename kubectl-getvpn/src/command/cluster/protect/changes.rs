@@ -65,12 +65,7 @@ impl<'a> Changes<'a> {
             }
             new_group = Some([group, association]);
         }
-        Ok(Self {
-            arguments,
-            plan,
-            namespaces,
-            new_group,
-        })
+        Ok(Self { arguments, plan, namespaces, new_group })
     }
 
     /// Fails if a permission is missing, or if the API server would refuse one of the writes.
@@ -178,10 +173,7 @@ impl<'a> Changes<'a> {
         let home = connection.with_namespace(&self.plan.group.namespace);
         let name = &self.plan.group.name;
         let change = |group: &GetVpnGroup| {
-            let plan = NamespaceProtection {
-                existing: Some(group.clone()),
-                ..self.plan.clone()
-            };
+            let plan = NamespaceProtection { existing: Some(group.clone()), ..self.plan.clone() };
             plan.build_allow_namespaces_patch(&self.namespaces)
         };
         patch_group(&home, name, change).await?;
@@ -281,19 +273,13 @@ fn apply_group_flags(spec: &mut GetVpnGroupSpec, arguments: &ProtectArgs) {
     }
     if arguments.announce_flows {
         let announcements = spec.flow_announcements.get_or_insert_default();
-        add(
-            &mut announcements.allowed_protocols,
-            arguments.allow_protocol.clone(),
-        );
+        add(&mut announcements.allowed_protocols, arguments.allow_protocol.clone());
     }
     for namespace in &arguments.targets.namespaces {
         let all = arguments.ignore_plugin_policies.then(|| namespace.clone());
         add(&mut spec.ignore_plugin_policies_in, all);
         let named = arguments.ignore_plugin_policy.iter();
-        add(
-            &mut spec.ignore_plugin_policies,
-            named.map(|policy| format!("{namespace}/{policy}")),
-        );
+        add(&mut spec.ignore_plugin_policies, named.map(|policy| format!("{namespace}/{policy}")));
     }
 }
 
@@ -349,22 +335,15 @@ pub(in crate::command::cluster) async fn patch_group(
 ) -> Result<Option<GetVpnGroup>, ClusterError> {
     let api = group_connection.namespaced_api::<GetVpnGroup>();
     loop {
-        let group = api
-            .get_opt(name)
-            .await
-            .map_err(ClusterError::wrap_api_error("read the group"))?;
+        let group =
+            api.get_opt(name).await.map_err(ClusterError::wrap_api_error("read the group"))?;
         let Some(patch) = group.as_ref().and_then(&mut change) else {
             return Ok(group);
         };
-        match api
-            .patch(name, &group_connection.patch_params(), &Patch::Merge(patch))
-            .await
-        {
+        match api.patch(name, &group_connection.patch_params(), &Patch::Merge(patch)).await {
             Err(kube::Error::Api(status)) if status.code == 409 => {}
             result => {
-                return result
-                    .map(Some)
-                    .map_err(ClusterError::wrap_api_error("change the group"));
+                return result.map(Some).map_err(ClusterError::wrap_api_error("change the group"));
             }
         }
     }
@@ -378,8 +357,6 @@ pub(in crate::command::cluster) async fn label_namespace(
     let api = Api::<Namespace>::all(connection.client.clone());
     let patch = json!({ "metadata": { "labels": labels } });
     let operation = format!("label namespace {name}");
-    connection
-        .merge_patch(&api, name, patch, &operation)
-        .await?;
+    connection.merge_patch(&api, name, patch, &operation).await?;
     Ok(())
 }

@@ -91,12 +91,7 @@ impl ClusterSession {
 
         let is_yaml = self.output.is_table() || self.output == OutputFormat::Yaml;
         let mut items = Vec::new();
-        for Protected {
-            namespace,
-            placement,
-            ..
-        } in protected.values()
-        {
+        for Protected { namespace, placement, .. } in protected.values() {
             // Scripts that read the JSON expect only getvpn's own resources.
             if is_yaml && !arguments.no_namespaces {
                 items.push(build_namespace_manifest(&namespace.metadata, *placement));
@@ -117,10 +112,8 @@ impl ClusterSession {
         } else {
             vec![json!({ "apiVersion": "v1", "kind": "List", "items": items })]
         };
-        let documents: Vec<String> = documents
-            .iter()
-            .map(|document| render_structured(self.output, document))
-            .collect();
+        let documents: Vec<String> =
+            documents.iter().map(|document| render_structured(self.output, document)).collect();
         try_print!("{}", documents.join("---\n"));
         Ok(ExitCode::SUCCESS)
     }
@@ -167,9 +160,7 @@ async fn export_group(
     connection: &Connection,
     changes: &Changes<'_>,
 ) -> Result<Vec<Value>, ClusterError> {
-    let Changes {
-        plan, arguments, ..
-    } = changes;
+    let Changes { plan, arguments, .. } = changes;
     let home = connection.with_namespace(&plan.group.namespace);
     let mut associations = BTreeMap::new();
     let mut group = match &changes.new_group {
@@ -187,15 +178,10 @@ async fn export_group(
             group
         }
     };
-    let listed = dynamic_api::<SecurityAssociation>(&home)
-        .list(&ListParams::default())
-        .await;
+    let listed = dynamic_api::<SecurityAssociation>(&home).list(&ListParams::default()).await;
     for object in listed.map_err(ClusterError::wrap_api_error("list SecurityAssociations"))? {
         if object.data["spec"]["groupRef"]["name"] == plan.group.name {
-            associations.insert(
-                object.name_any(),
-                parse::<SecurityAssociation>(json!(object))?,
-            );
+            associations.insert(object.name_any(), parse::<SecurityAssociation>(json!(object))?);
         }
     }
     if !arguments.multicast.is_empty() {
@@ -217,10 +203,7 @@ async fn export_group(
     let mut manifests = vec![group];
     for stored in associations.values() {
         let mut association = export_for_git(Kind::SecurityAssociation, &stored.json);
-        if let Some(keying) = arguments
-            .keying
-            .filter(|_| can_use_pair_keys(&stored.typed))
-        {
+        if let Some(keying) = arguments.keying.filter(|_| can_use_pair_keys(&stored.typed)) {
             association["spec"]["transform"]["keying"] = json!(keying);
         }
         manifests.push(association);
@@ -322,9 +305,7 @@ fn note_labels(namespace: &Namespace, placement: MemberPlacement, names_all: boo
         Some((key, value)) if names_all => _ = missing.entry(key.clone()).or_insert(value.clone()),
         _ => missing.retain(|key, value| names_all || namespace.labels().get(key) != Some(value)),
     }
-    let entries = missing
-        .iter()
-        .map(|(key, value)| format!("`{key}: {value}`"));
+    let entries = missing.iter().map(|(key, value)| format!("`{key}: {value}`"));
     if let Some(labels) = join_truncated(entries) {
         let name = namespace.name_any();
         print_error!(

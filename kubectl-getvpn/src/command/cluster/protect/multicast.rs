@@ -46,14 +46,9 @@ pub(super) fn build_association(
     prefixes: &[IpNet],
 ) -> Value {
     let name = association_name(&group.name);
-    let own = existing
-        .iter()
-        .find(|association| association.name_any() == name);
+    let own = existing.iter().find(|association| association.name_any() == name);
     // The group's own rules come first, so that its Deny rules keep applying.
-    let last = existing
-        .iter()
-        .map(|association| association.spec.order)
-        .max();
+    let last = existing.iter().map(|association| association.spec.order).max();
     let mut spec = own.map_or_else(
         || {
             json!({
@@ -78,11 +73,7 @@ pub(super) fn build_association(
             "mirror": "Auto",
         })
     };
-    spec["rules"] = old
-        .iter()
-        .map(|rule| json!(rule))
-        .chain(new.iter().map(build_rule))
-        .collect();
+    spec["rules"] = old.iter().map(|rule| json!(rule)).chain(new.iter().map(build_rule)).collect();
     build_manifest("SecurityAssociation", &group.namespace, &name, &spec)
 }
 
@@ -96,9 +87,7 @@ pub(super) async fn add_rules(
     let home = connection.with_namespace(&group.namespace);
     let api = home.namespaced_api::<SecurityAssociation>();
     let parameters = connection.apply_params().force();
-    let applied = api
-        .patch(&association_name(&group.name), &parameters, &desired)
-        .await;
+    let applied = api.patch(&association_name(&group.name), &parameters, &desired).await;
     let operation = "apply the SecurityAssociation for multicast";
     (applied.map(drop)).map_err(ClusterError::wrap_api_error(operation))
 }
@@ -142,29 +131,19 @@ pub(super) async fn wait_for_members(
 /// Returns whether a member's status shows that it encrypts all `prefixes`, and drops their plaintext.
 fn encrypts(report: &Value, prefixes: &[IpNet]) -> bool {
     prefixes.iter().all(|prefix| {
-        let flow = format!(
-            "any -> {}",
-            AddressRange::from_network(*prefix).display_string()
-        );
+        let flow = format!("any -> {}", AddressRange::from_network(*prefix).display_string());
         let mut entries = array_items(&report["accessList"]);
-        let first = entries.find(|entry| {
-            entry["flow"]
-                .as_str()
-                .is_some_and(|text| text.ends_with(&flow))
-        });
+        let first =
+            entries.find(|entry| entry["flow"].as_str().is_some_and(|text| text.ends_with(&flow)));
         first.is_some_and(|entry| entry["action"] == "encrypt")
     })
 }
 
 /// Says what happens to multicast. `requested` holds the prefixes that this run has encrypted.
 pub(super) fn describe(associations: &[SecurityAssociation], requested: &[IpNet]) -> String {
-    let rules = associations
-        .iter()
-        .flat_map(|association| &association.spec.rules);
+    let rules = associations.iter().flat_map(|association| &association.spec.rules);
     let permits = rules.filter(|rule| rule.action == Action::Permit);
-    let all = Vec::from_iter(BTreeSet::from_iter(
-        permits.filter_map(multicast_destination),
-    ));
+    let all = Vec::from_iter(BTreeSet::from_iter(permits.filter_map(multicast_destination)));
     if !requested.is_empty() {
         format!(
             "Multicast to {} is encrypted with the group key. Outsiders can no longer read it or send to it.",
@@ -185,10 +164,7 @@ mod tests {
     use super::*;
 
     fn prefixes(texts: &[&str]) -> Vec<IpNet> {
-        texts
-            .iter()
-            .map(|text| text.parse().expect("a prefix"))
-            .collect()
+        texts.iter().map(|text| text.parse().expect("a prefix")).collect()
     }
 
     #[test]
@@ -196,11 +172,8 @@ mod tests {
         let group = "system/cluster".parse().expect("a group");
         let first = build_association(&group, &[], &prefixes(&["239.1.0.0/16"]));
         let existing = [serde_json::from_value(first).expect("a SecurityAssociation")];
-        let second = build_association(
-            &group,
-            &existing,
-            &prefixes(&["ff02::fb/128", "239.1.0.0/16"]),
-        );
+        let second =
+            build_association(&group, &existing, &prefixes(&["ff02::fb/128", "239.1.0.0/16"]));
         let loaded = crds::load("second.json", &second.to_string()).expect("valid");
         let spec = &loaded.security_associations[0].spec;
         let destinations = Vec::from_iter(spec.rules.iter().filter_map(multicast_destination));
@@ -214,10 +187,7 @@ mod tests {
             let report =
                 json!({ "accessList": [{ "action": action, "flow": "IPv4 any -> 224.0.0.251" }] });
             assert_eq!(encrypts(&report, &prefixes(&["224.0.0.251/32"])), expected);
-            assert!(!encrypts(
-                &report,
-                &prefixes(&["224.0.0.251/32", "239.0.0.0/8"])
-            ));
+            assert!(!encrypts(&report, &prefixes(&["224.0.0.251/32", "239.0.0.0/8"])));
         }
     }
 }

@@ -39,10 +39,7 @@ impl UnreadyNodes {
 #[cfg(test)]
 impl From<&str> for UnreadyNodes {
     fn from(name: &str) -> Self {
-        Self {
-            names: [name.to_owned()].into(),
-            listed_at: None,
-        }
+        Self { names: [name.to_owned()].into(), listed_at: None }
     }
 }
 

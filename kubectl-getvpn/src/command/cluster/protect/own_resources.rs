@@ -28,10 +28,7 @@ pub(super) async fn list(
     let namespaced = connection.with_namespace(namespace);
     let mut members: Vec<GroupMember> = namespaced.list(None, "list GroupMembers").await?;
     members.retain(|member| {
-        let pods = member
-            .status
-            .as_ref()
-            .and_then(|status| status.pods.as_ref());
+        let pods = member.status.as_ref().and_then(|status| status.pods.as_ref());
         !is_gateway(member)
             && (member.spec.pod_selector.is_some() || pods.is_some_and(|pods| pods.injected > 0))
     });
@@ -48,9 +45,7 @@ pub(super) async fn request_leaving(
     let patch = json!({ "metadata": { "annotations": { UNPROTECT_ANNOTATION: value } } });
     let members = namespaced.namespaced_api::<GroupMember>();
     let operation = "annotate the GroupMember";
-    connection
-        .merge_patch(&members, &member.name_any(), patch, operation)
-        .await?;
+    connection.merge_patch(&members, &member.name_any(), patch, operation).await?;
     Ok(())
 }
 
@@ -68,13 +63,8 @@ pub(super) async fn wait_for_plaintext(
     members: &[GroupMember],
     deadline: Instant,
 ) -> Result<bool, CommandError> {
-    wait_for_phase(
-        connection,
-        &list_namespaces(members),
-        LeavingPhase::RemovingMembers,
-        deadline,
-    )
-    .await
+    wait_for_phase(connection, &list_namespaces(members), LeavingPhase::RemovingMembers, deadline)
+        .await
 }
 
 pub(super) fn list_namespaces(members: &[GroupMember]) -> BTreeSet<String> {
@@ -104,11 +94,7 @@ async fn wait_for_phase(
             let members = list(connection, namespace).await?;
             let behind = members.iter().find(|member| member.leaving() < Some(phase));
             Ok(behind.map_or(Ok(()), |member| {
-                Err(format!(
-                    "`{}`: {}",
-                    member.name_any(),
-                    describe_progress(member)
-                ))
+                Err(format!("`{}`: {}", member.name_any(), describe_progress(member)))
             }))
         };
         if !wait_until(&format!("pods of {namespace}"), deadline, has_reached).await? {

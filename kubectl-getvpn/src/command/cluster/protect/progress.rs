@@ -99,9 +99,7 @@ pub(in crate::command::cluster) async fn is_operator_missing(
 /// Returns `None` if the group cannot be read.
 pub(super) async fn describe_lock(connection: &Connection, member: &GroupMember) -> Option<String> {
     let (key, namespace) = (GroupKey::from_member(member), member.namespace()?);
-    let groups = connection
-        .with_namespace(key.namespace)
-        .namespaced_api::<GetVpnGroup>();
+    let groups = connection.with_namespace(key.namespace).namespaced_api::<GetVpnGroup>();
     deletion::describe_lock(&groups.get(key.name).await.ok()?, &namespace)
 }
 
@@ -180,10 +178,7 @@ pub(super) async fn wait_for_migrations(
                 let step = serde_json::from_value(migration["step"].clone());
                 try_println!("{subject}: {}", step.map_or("a new step", steps::describe));
             } else if now >= next_reminder {
-                try_println!(
-                    "{subject}: {}",
-                    replace_ips_with_pod_names(connection, &state).await
-                );
+                try_println!("{subject}: {}", replace_ips_with_pod_names(connection, &state).await);
             }
             pending.insert(namespace, migration["step"].clone());
         }
@@ -204,16 +199,11 @@ pub(in crate::command::cluster) async fn fetch_current_status<
     name: &str,
 ) -> Result<Value, ClusterError> {
     let object = connection.namespaced_api::<K>().get(name).await;
-    let mut object = json!(object.map_err(ClusterError::wrap_api_error(format!(
-        "read {} {name}",
-        K::kind(&())
-    )))?);
+    let mut object = json!(
+        object.map_err(ClusterError::wrap_api_error(format!("read {} {name}", K::kind(&()))))?
+    );
     let is_current = object["status"]["observedGeneration"] == object["metadata"]["generation"];
-    Ok(if is_current {
-        object["status"].take()
-    } else {
-        Value::Null
-    })
+    Ok(if is_current { object["status"].take() } else { Value::Null })
 }
 
 pub(in crate::command::cluster) fn check_condition(status: &Value, kind: &str) -> ReadinessResult {
@@ -266,9 +256,7 @@ pub(super) async fn check_all_pods_registered(
         && array_items(&status["unhealthy"])
             .any(|it| !stranded.iter().any(|name| it["podName"] == *name));
     let (total, registered) = (
-        pods.iter()
-            .filter(|it| !is_finished_or_terminating(it))
-            .count() as u64,
+        pods.iter().filter(|it| !is_finished_or_terminating(it)).count() as u64,
         status["pods"]["registered"].as_u64().unwrap_or(0),
     );
     // Report "not ready" while the pods' traffic is unencrypted. This happens if the pods join an
@@ -276,10 +264,7 @@ pub(super) async fn check_all_pods_registered(
     if let Some(found) = array_items(&status["conditions"])
         .find(|it| it["type"] == CONDITION_TRAFFIC_UNENCRYPTED && it["status"] == "True")
     {
-        return Ok(Err(found["message"]
-            .as_str()
-            .unwrap_or_default()
-            .to_owned()));
+        return Ok(Err(found["message"].as_str().unwrap_or_default().to_owned()));
     }
     let outsider = pods.iter().find(|pod| !runs_member(pod) || is_leaving(pod));
     if outsider.is_none() && registered >= total && !has_keyless_pod {
@@ -301,25 +286,18 @@ pub(super) async fn check_all_pods_registered(
         (Some(pod), _) if placement == MemberPlacement::Sidecar => {
             describe_pod_recreation(connection, pod).await
         }
-        (Some(pod), _) => format!(
-            "`{}` joins once node `{}` has a ready agent",
-            pod.name_any(),
-            node_name(pod)
-        ),
+        (Some(pod), _) => {
+            format!("`{}` joins once node `{}` has a ready agent", pod.name_any(), node_name(pod))
+        }
         (None, None) => "waiting for the operator to update the status".to_owned(),
     };
-    Ok(Err(format!(
-        "{registered} of {total} pods have keys; {reason}"
-    )))
+    Ok(Err(format!("{registered} of {total} pods have keys; {reason}")))
 }
 
 async fn describe_unhealthy_pod(connection: &Connection, name: &str, reason: &str) -> String {
     let warnings = format!("involvedObject.kind=Pod,involvedObject.name={name},type=Warning");
     let cause = fetch_latest_event_message(connection, &warnings).await;
-    format!(
-        "waiting for `{name}`: {}",
-        to_single_line(cause.as_deref().unwrap_or(reason))
-    )
+    format!("waiting for `{name}`: {}", to_single_line(cause.as_deref().unwrap_or(reason)))
 }
 
 #[cfg(test)]

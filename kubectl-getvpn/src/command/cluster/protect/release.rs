@@ -51,9 +51,7 @@ impl ClusterSession {
         let targets = targets.map_err(ClusterError::into_refusal)?;
         let targets = Vec::from_iter(targets.into_iter().flatten());
         if targets.is_empty() {
-            return Err(CommandError::usage_error(
-                "nothing to release.\nNothing was changed.",
-            ));
+            return Err(CommandError::usage_error("nothing to release.\nNothing was changed."));
         }
         permissions::check(connection, &targets).await?;
         for target in &targets {
@@ -109,11 +107,7 @@ impl Target {
             runtime::print_error!("note: namespace `{name}` has no member pods");
             return Ok(None);
         }
-        Ok(Some(Self {
-            namespaced,
-            members,
-            member_pods,
-        }))
+        Ok(Some(Self { namespaced, members, member_pods }))
     }
 }
 
@@ -158,10 +152,8 @@ fn describe_cost(names: &[String], others: Option<&[GroupMember]>) -> String {
   NetworkPolicies are enforced only by the network plugin again.",
         names.join(", ")
     );
-    let (hosts, pods): (Vec<_>, Vec<_>) = others
-        .into_iter()
-        .flatten()
-        .partition(|it| it.spec.host.is_some());
+    let (hosts, pods): (Vec<_>, Vec<_>) =
+        others.into_iter().flatten().partition(|it| it.spec.host.is_some());
     if !hosts.is_empty() {
         text += &format!(
             "\n  Traffic with the group's hosts ({}) is dropped until an operator runs, or you run `gm-sidecar leave` on them.",

@@ -25,11 +25,7 @@ pub(super) async fn restart_adopted_pods(
     namespaces: &BTreeSet<String>,
     deadline: Instant,
 ) -> Result<bool, CommandError> {
-    let namespaces = Vec::from_iter(
-        namespaces
-            .iter()
-            .map(|name| connection.with_namespace(name)),
-    );
+    let namespaces = Vec::from_iter(namespaces.iter().map(|name| connection.with_namespace(name)));
     restart_workloads(namespaces.clone(), is_adopted, deadline).await?;
     let mut nodes = UnreadyNodes::default();
     for namespaced in &namespaces {

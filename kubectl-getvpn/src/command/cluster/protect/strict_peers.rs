@@ -21,10 +21,7 @@ pub(super) async fn find(
         Err(error) if error.is_forbidden() => Vec::new(),
         listed => listed?,
     };
-    Ok(StrictPeers::find(
-        leaving,
-        all.iter().filter(|member| !is_released(member)),
-    ))
+    Ok(StrictPeers::find(leaving, all.iter().filter(|member| !is_released(member))))
 }
 
 pub(super) fn describe_outage(peers: &StrictPeers) -> Option<String> {
@@ -43,11 +40,7 @@ pub(super) async fn describe_outage_over_links(
     for member in leaving {
         let key = GroupKey::from_member(member);
         let group = resources::get_group(&connection.with_namespace(key.namespace), key.name).await;
-        connections.extend(
-            group
-                .iter()
-                .flat_map(|group| link::list_connections(member, group)),
-        );
+        connections.extend(group.iter().flat_map(|group| link::list_connections(member, group)));
     }
     Some(format!(
         "linked clusters would drop connections that were used in the last hour: {}. Run `kubectl getvpn link remove` first, or pass `--force`",

@@ -23,18 +23,14 @@ pub(super) async fn print_summary(
     group: &GroupName,
     namespaces: &BTreeSet<String>,
 ) -> Result<bool, CommandError> {
-    let groups = connection
-        .with_namespace(&group.namespace)
-        .namespaced_api::<GetVpnGroup>();
+    let groups = connection.with_namespace(&group.namespace).namespaced_api::<GetVpnGroup>();
     let group = groups.get(&group.name).await;
     let group = group.map_err(ClusterError::wrap_api_error("read the group"))?;
     let (mut members, mut pods) = (Vec::new(), Vec::<Pod>::new());
     for namespace in namespaces {
         let namespaced = connection.with_namespace(namespace);
-        let member = namespaced
-            .namespaced_api::<GroupMember>()
-            .get(DEFAULT_GROUP_MEMBER_NAME)
-            .await;
+        let member =
+            namespaced.namespaced_api::<GroupMember>().get(DEFAULT_GROUP_MEMBER_NAME).await;
         members.push(member.map_err(ClusterError::wrap_api_error("read the GroupMember"))?);
         pods.append(&mut namespaced.list(None, "list pods").await?);
     }
@@ -81,9 +77,7 @@ fn summarize(
         lines.push(format!("Pod {namespace}/{name} is left out: {reason}."));
     }
     for member in members {
-        let step = member
-            .migration()
-            .map_or_else(|| target_step(group, member), |it| it.step);
+        let step = member.migration().map_or_else(|| target_step(group, member), |it| it.step);
         if step == MigrationStep::InboundOnly {
             is_encrypted = false;
             lines.push(format!(
@@ -147,10 +141,7 @@ mod tests {
     #[test]
     fn names_each_pod_that_is_left_out() {
         let whole = "Traffic between the pods of group shop/g is encrypted.";
-        assert_eq!(
-            summary("Bidirectional", &["member"]),
-            (whole.to_owned(), true)
-        );
+        assert_eq!(summary("Bidirectional", &["member"]), (whole.to_owned(), true));
         let (text, succeeds) = summary("Bidirectional", &["member", "host", "opted-out", "dead"]);
         for part in [
             "shop/host is left out",
@@ -170,10 +161,7 @@ mod tests {
             ("ReceiveOnly", &["member"], false),
         ] {
             let (text, succeeds) = summary(direction, pods);
-            assert!(
-                !text.contains("encrypted") && succeeds == expected,
-                "{text}"
-            );
+            assert!(!text.contains("encrypted") && succeeds == expected, "{text}");
         }
     }
 }

@@ -75,12 +75,8 @@ impl Unprotect {
         namespaces: &BTreeSet<String>,
         force: bool,
     ) -> Result<Self, CommandError> {
-        let mut unprotect = Self {
-            remaining: Vec::new(),
-            own: Vec::new(),
-            unprotected: Vec::new(),
-            force,
-        };
+        let mut unprotect =
+            Self { remaining: Vec::new(), own: Vec::new(), unprotected: Vec::new(), force };
         for namespace in namespaces {
             let object = protect_preflight::get_namespace(connection, namespace).await?;
             let is_released = labels::is_released(&object.metadata);
@@ -184,10 +180,7 @@ impl Unprotect {
     }
 
     async fn warn_if_operator_is_missing(&self) -> Result<(), ClusterError> {
-        let with_pods = self
-            .remaining
-            .iter()
-            .filter(|work| work.has_pods_to_remove());
+        let with_pods = self.remaining.iter().filter(|work| work.has_pods_to_remove());
         if let Some(work) = with_pods.clone().next()
             && is_operator_missing(&work.namespaced).await?
         {
@@ -209,11 +202,7 @@ impl Unprotect {
                 "Your GroupMembers in {name} remain, and you can delete them. To encrypt again: kubectl annotate groupmembers --all -n {name} {UNPROTECT_ANNOTATION}-"
             );
         }
-        for work in self
-            .remaining
-            .iter()
-            .filter(|work| work.keeps_group_members)
-        {
+        for work in self.remaining.iter().filter(|work| work.keeps_group_members) {
             try_println!(
                 "Your GroupMembers remain. To encrypt again: kubectl label namespace {} {}=enabled --overwrite",
                 work.namespaced.namespace,
@@ -258,9 +247,7 @@ async fn stop_encrypting(
         let patch = json!({ "spec": { "direction": MemberDirection::InboundOnly } });
         let api = (connection.with_namespace(namespace)).namespaced_api::<GroupMember>();
         let operation = "change the GroupMember's `direction`";
-        connection
-            .merge_patch(&api, DEFAULT_GROUP_MEMBER_NAME, patch, operation)
-            .await?;
+        connection.merge_patch(&api, DEFAULT_GROUP_MEMBER_NAME, patch, operation).await?;
     }
     // In a released namespace, the operator goes straight to the last step.
     if !wait_for_migrations(connection, &migrating, Goal::Plaintext, deadline).await? {

@@ -90,9 +90,7 @@ pub(super) async fn remove_membership(
         }
     }
     let pods = connection.namespaced_api::<Pod>();
-    connection
-        .merge_patch(&pods, &pod.name_any(), patch, "label a pod")
-        .await?;
+    connection.merge_patch(&pods, &pod.name_any(), patch, "label a pod").await?;
     Ok(())
 }
 
@@ -120,10 +118,7 @@ async fn patch_opt_outs(
     let api = connection.namespaced_api::<Pod>();
     let patches = stream::iter(pods).map(async |pod| {
         let patch = build_opt_out_patch(is_set);
-        (connection
-            .merge_patch(&api, &pod.name_any(), patch, "label a pod")
-            .await)
-            .map(drop)
+        (connection.merge_patch(&api, &pod.name_any(), patch, "label a pod").await).map(drop)
     });
     (patches.buffer_unordered(MAX_CONCURRENT_PODS).try_collect()).await
 }
@@ -144,11 +139,7 @@ pub(super) fn restartable_workload(pod: &Pod) -> Option<(&str, &str)> {
 /// Returns whether a pod has had no address for so long that something else holds it up, such as
 /// the scheduler or a volume.
 pub(super) fn is_stuck_without_network(pod: &Pod) -> bool {
-    let created = pod
-        .metadata
-        .creation_timestamp
-        .as_ref()
-        .map(|it| it.0.as_second());
+    let created = pod.metadata.creation_timestamp.as_ref().map(|it| it.0.as_second());
     let now = i64::try_from(clock::since_epoch().as_secs()).unwrap_or(i64::MAX);
     pod_ip_addresses(pod).is_empty() && created.is_some_and(|it| now - it > NETWORK_TIMEOUT_SECONDS)
 }
@@ -161,12 +152,10 @@ pub(super) async fn describe_pod_recreation(connection: &Connection, pod: &Pod) 
             "no workload restarts `{name}`, so recreate the pod manually if this persists"
         );
     };
-    let remedy = find_rollout_obstacle(connection, kind, workload)
-        .await
-        .unwrap_or_else(|| {
-            let (kind, namespace) = (kind.to_lowercase(), &connection.namespace);
-            format!("`kubectl -n {namespace} rollout status {kind}/{workload}` shows its progress")
-        });
+    let remedy = find_rollout_obstacle(connection, kind, workload).await.unwrap_or_else(|| {
+        let (kind, namespace) = (kind.to_lowercase(), &connection.namespace);
+        format!("`kubectl -n {namespace} rollout status {kind}/{workload}` shows its progress")
+    });
     format!("{kind} `{workload}` must replace `{name}`; {remedy}")
 }
 
@@ -226,9 +215,8 @@ pub(in crate::command::cluster) async fn restart_workloads(
     let mut workloads = Vec::new();
     for connection in namespaces {
         let pods = list_eligible_pods(&connection).await?;
-        let outdated = pods
-            .iter()
-            .filter(|it| !is_finished_or_terminating(it) && needs_restart(it));
+        let outdated =
+            pods.iter().filter(|it| !is_finished_or_terminating(it) && needs_restart(it));
         for (kind, name) in BTreeSet::from_iter(outdated.filter_map(restartable_workload)) {
             workloads.push((connection.clone(), kind.to_owned(), name.to_owned()));
         }
@@ -271,9 +259,7 @@ pub(super) async fn restart_workload(
     let now = k8s_openapi::jiff::Timestamp::UNIX_EPOCH + clock::since_epoch();
     let patch = json!({ "spec": { "template": { "metadata": { "annotations": { RESTARTED_AT_ANNOTATION: now.to_string() } } } } });
     let api = workload_api(connection, kind);
-    connection
-        .merge_patch(&api, name, patch, "restart a workload")
-        .await?;
+    connection.merge_patch(&api, name, patch, "restart a workload").await?;
     let outcome = find_rollout_obstacle(connection, kind, name).await;
     let outcome = outcome.as_deref().unwrap_or("restarted");
     try_println!("{kind} {}/{name}: {outcome}", connection.namespace);

@@ -35,11 +35,8 @@ use crate::cluster::installation::{Installation, OPERATOR_NAME};
 use crate::cluster::permissions::Scope;
 use crate::command::cluster::protect::progress::is_operator_missing;
 
-pub(super) const NAMESPACE_LABELS: [&str; 3] = [
-    labels::NAMESPACE_INJECTION_LABEL,
-    labels::NAMESPACE_PROTECTED_LABEL,
-    RELEASED_LABEL,
-];
+pub(super) const NAMESPACE_LABELS: [&str; 3] =
+    [labels::NAMESPACE_INJECTION_LABEL, labels::NAMESPACE_PROTECTED_LABEL, RELEASED_LABEL];
 /// The objects that Kubernetes or OpenShift puts into every namespace.
 const BUILT_IN_NAMES: [&str; 3] = ["default", "kube-root-ca.crt", "openshift-service-ca.crt"];
 
@@ -79,23 +76,17 @@ impl Inventory {
         let crds = list_crds(connection).await?;
         let installation = Installation::find(connection).await?;
         let mut system = installation.namespaced;
-        let recorded = crds
-            .iter()
-            .find_map(|crd| crd.annotation(RELEASE_NAMESPACE_ANNOTATION));
+        let recorded = crds.iter().find_map(|crd| crd.annotation(RELEASE_NAMESPACE_ANNOTATION));
         if let Some(namespace) = recorded.filter(|_| installation.is_default) {
             system = system.with_namespace(namespace);
         }
         system.operator_namespace = Some(system.namespace.clone());
 
         let namespaces = list_namespaces(&system).await?;
-        let home = namespaces
-            .iter()
-            .find(|namespace| namespace.name_any() == system.namespace);
+        let home = namespaces.iter().find(|namespace| namespace.name_any() == system.namespace);
         let pods: Vec<Pod> = system.with_all_namespaces().list(None, "list pods").await?;
-        let opted_out = (pods.iter()).filter(|pod| {
-            pod.annotations()
-                .contains_key(labels::OPTED_OUT_BY_ANNOTATION)
-        });
+        let opted_out = (pods.iter())
+            .filter(|pod| pod.annotations().contains_key(labels::OPTED_OUT_BY_ANNOTATION));
         let mut keys = list_objects(
             &system,
             &[erase::<PersistentVolumeClaim>(), erase::<Secret>()],
@@ -125,10 +116,7 @@ impl Inventory {
 
     /// Returns the namespaces that have member pods, or GroupMembers for them.
     pub(super) fn list_protected_namespaces(&self) -> BTreeSet<String> {
-        let for_pods = self
-            .members
-            .iter()
-            .filter(|member| member.spec.pod_selector.is_some());
+        let for_pods = self.members.iter().filter(|member| member.spec.pod_selector.is_some());
         let used: BTreeSet<_> = (for_pods.filter_map(ResourceExt::namespace))
             .chain(self.member_pods.iter().filter_map(ResourceExt::namespace))
             .collect();
@@ -168,9 +156,7 @@ impl Inventory {
         let operators = (self.parts.iter())
             .filter(|part| part.resource.kind == "Deployment" && part.name() == OPERATOR_NAME);
         let namespaces = operators.map(Object::namespace);
-        namespaces
-            .filter(|namespace| *namespace != self.system.namespace)
-            .collect()
+        namespaces.filter(|namespace| *namespace != self.system.namespace).collect()
     }
 
     pub(super) fn find_gitops_tool(&self) -> Option<&'static str> {
@@ -179,9 +165,7 @@ impl Inventory {
             if keys.any(|key| key.ends_with(".toolkit.fluxcd.io/name")) {
                 return Some("Flux");
             }
-            object
-                .annotation("argocd.argoproj.io/tracking-id")
-                .map(|_| "Argo CD")
+            object.annotation("argocd.argoproj.io/tracking-id").map(|_| "Argo CD")
         })
     }
 }
@@ -209,12 +193,7 @@ impl Object {
     }
 
     fn has_owner(&self) -> bool {
-        self.metadata
-            .owner_references
-            .iter()
-            .flatten()
-            .next()
-            .is_some()
+        self.metadata.owner_references.iter().flatten().next().is_some()
     }
 
     /// Returns whether the object goes without a further request.
@@ -256,17 +235,13 @@ impl Object {
         patch: Value,
     ) -> Result<(), ClusterError> {
         let operation = format!("change {self}");
-        connection
-            .merge_patch(&self.api(connection), self.name(), patch, &operation)
-            .await?;
+        connection.merge_patch(&self.api(connection), self.name(), patch, &operation).await?;
         Ok(())
     }
 
     pub(super) async fn delete(&self, connection: &Connection) -> Result<(), ClusterError> {
         let operation = format!("delete {self}");
-        connection
-            .delete(&self.api(connection), self.name(), &operation)
-            .await?;
+        connection.delete(&self.api(connection), self.name(), &operation).await?;
         Ok(())
     }
 }
@@ -274,12 +249,9 @@ impl Object {
 impl fmt::Display for Object {
     fn fmt(&self, formatter: &mut fmt::Formatter<'_>) -> fmt::Result {
         match &self.metadata.namespace {
-            Some(namespace) => write!(
-                formatter,
-                "{} {namespace}/{}",
-                self.resource.kind,
-                self.name()
-            ),
+            Some(namespace) => {
+                write!(formatter, "{} {namespace}/{}", self.resource.kind, self.name())
+            }
             None => write!(formatter, "{} {}", self.resource.kind, self.name()),
         }
     }
@@ -289,13 +261,9 @@ impl fmt::Display for Object {
 pub(super) fn count_by_kind<'a>(objects: impl Iterator<Item = &'a Object>) -> Vec<String> {
     let mut counts = BTreeMap::<_, usize>::new();
     for Object { resource, .. } in objects {
-        *counts
-            .entry((resource.kind.to_lowercase(), &resource.plural))
-            .or_default() += 1;
+        *counts.entry((resource.kind.to_lowercase(), &resource.plural)).or_default() += 1;
     }
-    let counts = counts
-        .iter()
-        .map(|((kind, plural), count)| counted(count, kind, plural));
+    let counts = counts.iter().map(|((kind, plural), count)| counted(count, kind, plural));
     Vec::from_iter(counts.reduce(|all, next| format!("{all}, {next}")))
 }
 
@@ -326,20 +294,14 @@ fn list_part_kinds() -> Vec<ApiResource> {
         erase::<ClusterRole>(),
         erase::<ServiceAccount>(),
     ];
-    kinds.extend(
-        ["PodMonitor", "PrometheusRule", "ServiceMonitor"].map(|kind| {
-            ApiResource::from_gvk(&GroupVersionKind::gvk("monitoring.coreos.com", "v1", kind))
-        }),
-    );
+    kinds.extend(["PodMonitor", "PrometheusRule", "ServiceMonitor"].map(|kind| {
+        ApiResource::from_gvk(&GroupVersionKind::gvk("monitoring.coreos.com", "v1", kind))
+    }));
     kinds
 }
 
 fn list_resource_kinds() -> [ApiResource; 3] {
-    [
-        erase::<GroupMember>(),
-        erase::<GetVpnGroup>(),
-        erase::<SecurityAssociation>(),
-    ]
+    [erase::<GroupMember>(), erase::<GetVpnGroup>(), erase::<SecurityAssociation>()]
 }
 
 fn by_app_name() -> ListParams {
@@ -360,10 +322,8 @@ async fn list_objects(
         let api = Api::<DynamicObject>::all_with(connection.client.clone(), resource);
         let listed = api.list_metadata(parameters).await.map(|list| list.items);
         let objects = ignore_missing_kind(listed, &resource.plural)?.into_iter();
-        let objects = objects.map(|object| Object {
-            resource: resource.clone(),
-            metadata: object.metadata,
-        });
+        let objects =
+            objects.map(|object| Object { resource: resource.clone(), metadata: object.metadata });
         Ok::<_, ClusterError>(Vec::from_iter(objects))
     };
     let lists = futures::future::try_join_all(kinds.iter().map(list)).await?;
@@ -393,14 +353,8 @@ pub(super) async fn list_resources(connection: &Connection) -> Result<Vec<Object
 
 pub(super) async fn list_parts(system: &Connection) -> Result<Vec<Object>, ClusterError> {
     let mut parts = list_objects(system, &list_part_kinds(), &by_app_name()).await?;
-    parts.extend(
-        list_objects(
-            system,
-            &[erase::<Lease>()],
-            &in_namespace(&system.namespace),
-        )
-        .await?,
-    );
+    parts
+        .extend(list_objects(system, &[erase::<Lease>()], &in_namespace(&system.namespace)).await?);
     parts.retain(|part| part.is_from_getvpn() && !part.holds_keys());
     Ok(parts)
 }
@@ -426,18 +380,13 @@ pub(super) async fn list_labelled_namespaces(
 
 fn filter_labelled(namespaces: &[Namespace]) -> Vec<String> {
     let labelled = (namespaces.iter()).filter(|namespace| {
-        NAMESPACE_LABELS
-            .iter()
-            .any(|key| namespace.labels().contains_key(*key))
+        NAMESPACE_LABELS.iter().any(|key| namespace.labels().contains_key(*key))
     });
     labelled.map(ResourceExt::name_any).collect()
 }
 
 pub(super) async fn list_member_pods(connection: &Connection) -> Result<Vec<Pod>, ClusterError> {
-    let pods = connection
-        .with_all_namespaces()
-        .list(None, "list pods")
-        .await?;
+    let pods = connection.with_all_namespaces().list(None, "list pods").await?;
     Ok(filter_members(pods))
 }
 
@@ -477,10 +426,8 @@ async fn is_dedicated(system: &Connection) -> Result<bool, ClusterError> {
 }
 
 fn has_level_from_install(namespace: &Namespace) -> bool {
-    let level = format!(
-        "/f:metadata/f:labels/f:{}",
-        labels::POD_SECURITY_ENFORCE_LABEL.replace('/', "~1")
-    );
+    let level =
+        format!("/f:metadata/f:labels/f:{}", labels::POD_SECURITY_ENFORCE_LABEL.replace('/', "~1"));
     namespace.managed_fields().iter().any(|entry| {
         entry.manager.as_deref() == Some(FIELD_MANAGER)
             && (entry.fields_v1.as_ref()).is_some_and(|fields| fields.0.pointer(&level).is_some())

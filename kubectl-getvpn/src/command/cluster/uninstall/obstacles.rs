@@ -26,11 +26,7 @@ pub(super) async fn list(found: &Inventory) -> Result<Vec<String>, ClusterError>
             "another operator is installed in namespace {namespace}, and `uninstall` clears the whole cluster: remove all but one with `helm uninstall`"
         ));
     }
-    for group in found
-        .groups
-        .iter()
-        .filter(|group| !link::is_link_group(group))
-    {
+    for group in found.groups.iter().filter(|group| !link::is_link_group(group)) {
         obstacles.extend(list_links(found, group));
         obstacles.extend(describe_other_members(found, group).await?);
     }
@@ -52,10 +48,8 @@ pub(super) fn name_pod(pod: &Pod) -> String {
 
 /// Describes the member pods that only an operator could unprotect.
 fn list_stranded_pods(found: &Inventory) -> Vec<String> {
-    let (released, others): (Vec<_>, Vec<_>) = found
-        .member_pods
-        .iter()
-        .partition(|pod| found.is_released(pod));
+    let (released, others): (Vec<_>, Vec<_>) =
+        found.member_pods.iter().partition(|pod| found.is_released(pod));
     let mut obstacles = Vec::new();
     if !others.is_empty() {
         let namespaces = sorted_unique(others.into_iter().filter_map(ResourceExt::namespace));
@@ -76,27 +70,17 @@ fn list_links(found: &Inventory, group: &GetVpnGroup) -> Vec<String> {
     let key = GroupKey::from_group(group);
     // Without an operator, nothing removes a link from the status.
     let leaving = link::list(group).iter().filter(|_| found.has_operator);
-    let links = group
-        .spec
-        .links
-        .iter()
-        .chain(leaving.map(|status| &status.link));
+    let links = group.spec.links.iter().chain(leaving.map(|status| &status.link));
     let describe = |site| {
         format!(
             "group {key} has a link to `{site}`: run `kubectl getvpn link remove CONTEXT OTHER --group {key}`"
         )
     };
-    sorted_unique(links.map(|link| &link.name))
-        .into_iter()
-        .map(describe)
-        .collect()
+    sorted_unique(links.map(|link| &link.name)).into_iter().map(describe).collect()
 }
 
 fn count_pods(member: &GroupMember) -> i32 {
-    let pods = member
-        .status
-        .as_ref()
-        .and_then(|status| status.pods.as_ref());
+    let pods = member.status.as_ref().and_then(|status| status.pods.as_ref());
     pods.map_or(0, |pods| pods.injected)
 }
 
@@ -132,9 +116,7 @@ async fn describe_other_members(
     let ask = async {
         let servers =
             KeyServerClients::connect(&found.system.with_namespace(namespace), group).await?;
-        servers
-            .request(async |client| client.members(name).await)
-            .await
+        servers.request(async |client| client.members(name).await).await
     };
     let rows = match ask.await {
         Err(error) if error.is_forbidden() => return Err(error),
@@ -168,10 +150,7 @@ fn has_network_rules(found: &Inventory, group: GroupKey<'_>) -> bool {
 /// Describes why the group does not let the GroupMember's pods stop encrypting.
 fn describe_held_pods(found: &Inventory, member: &GroupMember) -> Option<String> {
     let key = GroupKey::from_member(member);
-    let group = found
-        .groups
-        .iter()
-        .find(|group| GroupKey::from_group(group) == key)?;
+    let group = found.groups.iter().find(|group| GroupKey::from_group(group) == key)?;
     let GroupKey { namespace, name } = key;
     let patch = format!("kubectl patch getvpngroup {name} -n {namespace} --type merge -p");
     if member.spec.pod_selector.is_some() && describe_lock(group, &member.namespace()?).is_some() {

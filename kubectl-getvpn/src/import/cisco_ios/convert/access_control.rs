@@ -45,32 +45,21 @@ fn build_yaml_with_mode_field(mode: &str) -> YamlNode {
 pub(super) fn convert(plan: &ImportedGroup<'_>, notes: &mut ImportNotes) -> AccessControl {
     let (device, _, server) = plan.first_key_server();
     let ike = &device.ike;
-    let policy_methods: Vec<(usize, bool)> = ike
-        .policies
-        .iter()
-        .filter_map(|policy| Some((policy.line, policy.pre_shared?)))
-        .collect();
+    let policy_methods: Vec<(usize, bool)> =
+        ike.policies.iter().filter_map(|policy| Some((policy.line, policy.pre_shared?))).collect();
     // Prefer the authentication method of the IKEv2 profile. If members register with G-IKEv2, the
     // ISAKMP policies cover only connections between key servers.
     let profile = server.ikev2_profile.as_ref();
     let by_profile = profile.and_then(|name| ike.profiles.get(name).copied());
     let pre_shared = by_profile.unwrap_or_else(|| {
-        policy_methods
-            .first()
-            .map_or(!ike.pre_shared_key_lines.is_empty(), |(_, first)| *first)
+        policy_methods.first().map_or(!ike.pre_shared_key_lines.is_empty(), |(_, first)| *first)
     });
     if by_profile.is_none()
-        && let Some((line, _)) = policy_methods
-            .iter()
-            .find(|(_, other)| *other != pre_shared)
+        && let Some((line, _)) = policy_methods.iter().find(|(_, other)| *other != pre_shared)
     {
         let message = format!(
             "a group supports only one authentication method; the first policy is used, so members authenticate by {}",
-            if pre_shared {
-                "pre-shared key"
-            } else {
-                "certificate"
-            }
+            if pre_shared { "pre-shared key" } else { "certificate" }
         );
         notes.add(device.source, *line, Severity::Lost, message);
     }
@@ -116,11 +105,7 @@ pub(super) fn convert(plan: &ImportedGroup<'_>, notes: &mut ImportNotes) -> Acce
     } else {
         build_yaml_with_mode_field("Certificate")
     };
-    AccessControl {
-        authentication,
-        identity,
-        authorization,
-    }
+    AccessControl { authentication, identity, authorization }
 }
 
 /// Converts a `crypto identity` to the `identity` and `authorization` fields, or returns the reason
@@ -221,10 +206,8 @@ fn build_subject_patterns(identity: &CryptoIdentity) -> Option<Vec<String>> {
             return None;
         }
     }
-    let patterns: Vec<String> = patterns
-        .iter()
-        .flat_map(|pattern| [pattern.clone(), format!("{pattern},*")])
-        .collect();
+    let patterns: Vec<String> =
+        patterns.iter().flat_map(|pattern| [pattern.clone(), format!("{pattern},*")]).collect();
     let short = |pattern: &String| pattern.chars().count() <= MAX_SUBJECT_LEN;
     let distinct = BTreeSet::from_iter(&patterns).len() == patterns.len();
     (patterns.len() <= MAX_AUTHORIZATION_ENTRIES && patterns.iter().all(short) && distinct)

@@ -86,11 +86,7 @@ pub(super) fn build_associations(
                 .with_optional_field("lifetimeKilobytes", kilobytes)
                 .with_field("antiReplay", anti_replay.clone())
                 .with_field("rules", rules::build_rule_list(&list, batch));
-            nodes.push(super::group::build_resource(
-                "SecurityAssociation",
-                &name,
-                spec,
-            ));
+            nodes.push(super::group::build_resource("SecurityAssociation", &name, spec));
         }
     }
     nodes
@@ -127,21 +123,16 @@ fn convert_association_acls(
     if expanded.len() > RULE_AGGREGATION_THRESHOLD {
         expanded = rule_batches::aggregate_rules(expanded);
     }
-    (
-        name,
-        rules::merge_forward_and_reverse_rules(expanded, device.source, notes),
-    )
+    (name, rules::merge_forward_and_reverse_rules(expanded, device.source, notes))
 }
 
 /// Allocates an unused value for a SecurityAssociation's `order` field. The preferred value is
 /// `100 * number`, where `number` is the IOS `sa ipsec` sequence number.
 fn allocate_sa_order(number: u32, taken: &mut BTreeSet<u32>) -> Option<u32> {
-    let preferred = number
-        .saturating_mul(SA_ORDER_MULTIPLIER)
-        .clamp(SA_ORDER_MULTIPLIER, MAX_SA_ORDER);
-    let order = (preferred..=MAX_SA_ORDER)
-        .chain(1..preferred)
-        .find(|order| !taken.contains(order))?;
+    let preferred =
+        number.saturating_mul(SA_ORDER_MULTIPLIER).clamp(SA_ORDER_MULTIPLIER, MAX_SA_ORDER);
+    let order =
+        (preferred..=MAX_SA_ORDER).chain(1..preferred).find(|order| !taken.contains(order))?;
     taken.insert(order);
     Some(order)
 }
@@ -198,8 +189,7 @@ fn find_transform_set<'a>(
     };
     let set = profile.transform_set.as_ref();
     let reason = format!("the transform set of profile `{name}` is not in this configuration");
-    set.and_then(|set| device.transform_sets.get(set))
-        .ok_or((profile.line, reason))
+    set.and_then(|set| device.transform_sets.get(set)).ok_or((profile.line, reason))
 }
 
 /// Maps the transform set of an `sa ipsec` block to a cipher. The result is always an AEAD cipher.
@@ -246,10 +236,7 @@ pub(super) fn select_cipher(
         let message = format!("`{transforms}`: the cipher becomes {cipher}: {reason}");
         notes.add(device.source, set.line, Severity::Changed, message);
     }
-    if words
-        .iter()
-        .any(|word| word.starts_with("ah-") || *word == "comp-lzs")
-    {
+    if words.iter().any(|word| word.starts_with("ah-") || *word == "comp-lzs") {
         let message = format!("`{transforms}`: AH and compression are not supported");
         notes.add(device.source, set.line, Severity::Lost, message);
     }

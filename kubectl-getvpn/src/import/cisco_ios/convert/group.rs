@@ -149,10 +149,8 @@ fn build_key_servers_field(plan: &ImportedGroup<'_>, notes: &mut ImportNotes) ->
         for (_, priority) in &mut priorities {
             // Renumber the key server priorities by rank: the highest becomes 100, the next 99, and
             // so on.
-            *priority = distinct
-                .iter()
-                .filter(|other| **other > *priority)
-                .fold(100, |rank, _| rank - 1);
+            *priority =
+                distinct.iter().filter(|other| **other > *priority).fold(100, |rank, _| rank - 1);
         }
         let message = "priorities above 100 are not supported; all priorities were renumbered in the same order";
         notes.add(device.source, first.line, Severity::Changed, message);
@@ -172,17 +170,11 @@ fn build_key_servers_field(plan: &ImportedGroup<'_>, notes: &mut ImportNotes) ->
     let detection = device.ike.keepalive.map(|keepalive| {
         let seconds = keepalive.seconds.clamp(10, 3_600);
         if seconds != keepalive.seconds {
-            let message = format!(
-                "the keepalive interval of {} s becomes {seconds} s",
-                keepalive.seconds
-            );
+            let message =
+                format!("the keepalive interval of {} s becomes {seconds} s", keepalive.seconds);
             notes.add(device.source, keepalive.line, Severity::Changed, message);
         }
-        let mode = if keepalive.periodic {
-            "Periodic"
-        } else {
-            "OnDemand"
-        };
+        let mode = if keepalive.periodic { "Periodic" } else { "OnDemand" };
         let retry = keepalive.retry.map(|retry| retry.clamp(2, 60));
         YamlNode::new_mapping()
             .with_field("mode", mode)
@@ -203,9 +195,7 @@ pub(super) fn build_rekey_field(
 ) -> YamlNode {
     let multicast = build_multicast_field(device, server, notes);
     let retransmit = timing.retransmit.map(|(attempts, period)| {
-        YamlNode::new_mapping()
-            .with_field("attempts", attempts)
-            .with_field("periodSeconds", period)
+        YamlNode::new_mapping().with_field("attempts", attempts).with_field("periodSeconds", period)
     });
     let transport = multicast.as_ref().map_or("Unicast", |_| "Multicast");
     YamlNode::new_mapping()

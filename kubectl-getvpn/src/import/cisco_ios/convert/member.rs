@@ -74,11 +74,8 @@ fn build_member(
     names: &mut NameAllocator,
     notes: &mut ImportNotes,
 ) -> Option<YamlNode> {
-    let maps: Vec<&CryptoMap> = device
-        .crypto_maps
-        .iter()
-        .filter(|other| other.group == map.group)
-        .collect();
+    let maps: Vec<&CryptoMap> =
+        device.crypto_maps.iter().filter(|other| other.group == map.group).collect();
     if let Some(other) = maps.iter().find(|other| other.list != map.list) {
         let message = format!(
             "crypto map `{}`: a member has one access list for all its interfaces; the list of the crypto map on line {} is used",
@@ -99,9 +96,7 @@ fn build_member(
         notes.add(device.source, map.line, Severity::Lost, message);
         return None;
     }
-    let plan = plans
-        .iter()
-        .find(|plan| Some(plan.identity) == group.identity);
+    let plan = plans.iter().find(|plan| Some(plan.identity) == group.identity);
     let group_name = plan.map_or_else(
         || {
             let message = format!(
@@ -109,18 +104,12 @@ fn build_member(
                 group.name
             );
             notes.add(device.source, group.line, Severity::Hint, message);
-            name::sanitize_resource_name(&group.name)
-                .chars()
-                .take(49)
-                .collect::<String>()
+            name::sanitize_resource_name(&group.name).chars().take(49).collect::<String>()
         },
         |plan| plan.name.clone(),
     );
     let group_name = group_name.trim_end_matches('-');
-    let base_name = device
-        .hostname
-        .clone()
-        .unwrap_or_else(|| format!("{group_name}-member"));
+    let base_name = device.hostname.clone().unwrap_or_else(|| format!("{group_name}-member"));
     let name = names.allocate(&base_name, 63);
     let router_plan = plan.filter(|plan| plan.split.is_some());
     let bypass = match router_plan {
@@ -155,10 +144,7 @@ pub(super) fn registration_interface(
     map: &CryptoMap,
 ) -> Option<(usize, String)> {
     let from_crypto_map = || Some((map.line, device.local_addresses.get(&map.name)?.clone()));
-    group
-        .registration_interface
-        .clone()
-        .or_else(from_crypto_map)
+    group.registration_interface.clone().or_else(from_crypto_map)
 }
 
 fn add_interface_fields(
@@ -215,11 +201,8 @@ fn add_interface_fields(
         add(*line, Severity::Changed, message);
     }
     let local = (interfaces.len() > 1).then(|| linux_name(position.unwrap_or(0)));
-    spec.with_field(
-        "interfaces",
-        YamlNode::string_list((0..interfaces.len()).map(linux_name)),
-    )
-    .with_optional_field("localInterface", local)
+    spec.with_field("interfaces", YamlNode::string_list((0..interfaces.len()).map(linux_name)))
+        .with_optional_field("localInterface", local)
 }
 
 /// Converts a member's ACL to the list of flows that are exempt from encryption.

@@ -23,10 +23,8 @@ pub(super) fn build_registration_field(
         policies.find_map(|it| {
             Some((
                 it.line,
-                it.lifetime?.clamp(
-                    IKE_SA_LIFETIME_RANGE_SECONDS.0,
-                    IKE_SA_LIFETIME_RANGE_SECONDS.1,
-                ),
+                it.lifetime?
+                    .clamp(IKE_SA_LIFETIME_RANGE_SECONDS.0, IKE_SA_LIFETIME_RANGE_SECONDS.1),
             ))
         })
     };
@@ -72,9 +70,7 @@ fn convert_proposals(device: &Device, notes: &mut ImportNotes) -> Vec<YamlNode> 
             |message| notes.add(device.source, policy.line, Severity::Changed, message);
         let original = policy.encryption.as_deref().unwrap_or("des");
         if original != "aes-gcm-256" {
-            changed(format!(
-                "`encryption {original}`: registration is encrypted with AES-256-GCM"
-            ));
+            changed(format!("`encryption {original}`: registration is encrypted with AES-256-GCM"));
         }
         let prf = match policy.hash.as_deref().unwrap_or("sha") {
             "sha256" => "SHA256",

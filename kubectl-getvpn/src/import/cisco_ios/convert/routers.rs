@@ -85,17 +85,12 @@ pub(in crate::import::cisco_ios) fn build_migration(
     }
     for plan in &mut plans {
         reject_reused_addresses(plan, addresses, notes);
-        plan.split = Some(PermitAndDenyRules::from_imported_group(
-            plan,
-            &addresses.key_servers,
-            notes,
-        ));
+        plan.split =
+            Some(PermitAndDenyRules::from_imported_group(plan, &addresses.key_servers, notes));
     }
     let found = discovery::discover_routers(devices, &plans, addresses, notes);
-    let mut objects: Vec<YamlNode> = plans
-        .iter()
-        .map(|plan| resources::build_group(plan, addresses, &found, notes))
-        .collect();
+    let mut objects: Vec<YamlNode> =
+        plans.iter().map(|plan| resources::build_group(plan, addresses, &found, notes)).collect();
     let mut names = NameAllocator::default();
     for plan in &plans {
         objects.extend(resources::build_associations(plan, &mut names, notes));
@@ -108,20 +103,13 @@ pub(in crate::import::cisco_ios) fn build_migration(
         let has_config =
             |it: &discovery::DiscoveredRouter<'_>| it.device.is_some() && it.is_member_of(plan);
         if !found.iter().any(has_config) {
-            objects.push(resources::build_gateway_member(
-                plan, &plans, &mut names, notes,
-            ));
+            objects.push(resources::build_gateway_member(plan, &plans, &mut names, notes));
         }
     }
     let routers = found.iter().map(|found| {
         let (migrate, rollback) =
             changes::build_router_changes(found, &addresses.key_servers).to_scripts(&found.name);
-        Router {
-            name: found.name.clone(),
-            addresses: found.addresses.clone(),
-            migrate,
-            rollback,
-        }
+        Router { name: found.name.clone(), addresses: found.addresses.clone(), migrate, rollback }
     });
     (objects, routers.collect())
 }

@@ -40,9 +40,7 @@ impl RuleBudget {
         let entries = self.entries.checked_sub(pairs * rule.policy_rule_count())?;
         if rule.rule.permit {
             let permits = self.permits.checked_sub(1)?;
-            let associations = self
-                .associations
-                .checked_sub(2 * rule.policy_rule_count())?;
+            let associations = self.associations.checked_sub(2 * rule.policy_rule_count())?;
             (self.permits, self.associations) = (permits, associations);
         }
         self.entries = entries;
@@ -85,9 +83,7 @@ pub(super) fn split_into_batches(
         if has_permit(batch) || batch.is_empty() {
             continue;
         }
-        let filler = any_permit
-            .then(|| build_placeholder_permit_rule(&all))
-            .flatten();
+        let filler = any_permit.then(|| build_placeholder_permit_rule(&all)).flatten();
         match filler.filter(|rule| budget.reserve_capacity(rule).is_some()) {
             Some(rule) => batch.push(rule),
             None => {
@@ -163,10 +159,7 @@ fn merge_prefixes(rules: &[AclRule], side: fn(&mut AclRule) -> &mut IpNet) -> Ve
         let mut rest = rule.clone();
         let net = std::mem::take(side(&mut rest));
         let ports = (&rest.source_ports, &rest.destination_ports);
-        let key = format!(
-            "{:?}",
-            (rest.protocol, rest.source, rest.destination, ports)
-        );
+        let key = format!("{:?}", (rest.protocol, rest.source, rest.destination, ports));
         let (_, members) = groups.entry(key).or_insert_with(|| (index, Vec::new()));
         members.push((net, rule));
     }

@@ -99,9 +99,7 @@ fn clamp_lifetimes(
 ) -> (Option<i64>, Option<i64>) {
     let seconds = |it| clamp_and_warn(it, TEK_LIFETIME_LIMITS, source, notes);
     let seconds = configured.seconds.map(seconds);
-    let volume = configured
-        .kilobytes
-        .map(|it| clamp_kilobyte_lifetime(it, source, notes));
+    let volume = configured.kilobytes.map(|it| clamp_kilobyte_lifetime(it, source, notes));
     (seconds, volume)
 }
 
@@ -143,20 +141,14 @@ pub(super) fn convert(
         && !sa_lifetimes.is_empty()
         && sa_lifetimes.iter().all(Option::is_some);
     let max_sa_lifetime = sa_lifetimes.iter().flatten().copied().max();
-    let (kek_line, rekey_seconds) = server
-        .rekey_lifetime
-        .unwrap_or((server.line, DEFAULT_KEK_LIFETIME_SECONDS));
+    let (kek_line, rekey_seconds) =
+        server.rekey_lifetime.unwrap_or((server.line, DEFAULT_KEK_LIFETIME_SECONDS));
     let traffic_seconds = max_sa_lifetime
         .filter(|_| unused && rekey_seconds < DEFAULT_TEK_LIFETIME_SECONDS)
         .or(traffic_seconds);
     let traffic = traffic_seconds.unwrap_or(DEFAULT_TEK_LIFETIME_SECONDS);
     let max_lifetime = max_sa_lifetime.map_or(traffic, |max_lifetime| max_lifetime.max(traffic));
-    let mut kek = clamp_and_warn(
-        (kek_line, rekey_seconds),
-        KEK_LIFETIME_LIMITS,
-        source,
-        notes,
-    );
+    let mut kek = clamp_and_warn((kek_line, rekey_seconds), KEK_LIFETIME_LIMITS, source, notes);
     if kek < max_lifetime {
         let message = format!(
             "the KEK lifetime is {max_lifetime} s instead of {kek} s: it must not be shorter than any traffic key lifetime"
@@ -165,18 +157,10 @@ pub(super) fn convert(
         kek = max_lifetime;
     }
     let (retransmit_line, period, number) = server.retransmit.unwrap_or((server.line, 10, 2));
-    let mut attempts = clamp_and_warn(
-        (retransmit_line, number),
-        RETRANSMIT_ATTEMPT_LIMITS,
-        source,
-        notes,
-    );
-    let period = clamp_and_warn(
-        (retransmit_line, period),
-        RETRANSMIT_INTERVAL_LIMITS,
-        source,
-        notes,
-    );
+    let mut attempts =
+        clamp_and_warn((retransmit_line, number), RETRANSMIT_ATTEMPT_LIMITS, source, notes);
+    let period =
+        clamp_and_warn((retransmit_line, period), RETRANSMIT_INTERVAL_LIMITS, source, notes);
     if MIN_REKEY_LEAD_TIME_SECONDS + attempts * period >= traffic {
         let max_attempts = ((traffic - MIN_REKEY_LEAD_TIME_SECONDS - 1) / period).max(0);
         let message = format!(

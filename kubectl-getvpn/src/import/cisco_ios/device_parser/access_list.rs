@@ -32,8 +32,7 @@ impl DeviceParser<'_> {
                 Ok(entry) => list.entries.push(entry),
                 Err(problem) => {
                     let problem = format!("`{}`: {problem}", line.redacted_text());
-                    list.parse_errors
-                        .push((line.line, line.word_is(at, "permit"), problem));
+                    list.parse_errors.push((line.line, line.word_is(at, "permit"), problem));
                 }
             }
         }
@@ -60,11 +59,7 @@ impl DeviceParser<'_> {
     /// Parses an `object-group network NAME` block.
     pub(super) fn parse_network_group(&mut self, statement: &Statement) {
         let (groups, name) = (&mut self.device.object_groups, statement.last_word());
-        for line in statement
-            .children
-            .iter()
-            .filter(|it| !it.word_is(0, "description"))
-        {
+        for line in statement.children.iter().filter(|it| !it.word_is(0, "description")) {
             let group = groups.entry(name.to_owned()).or_default();
             if line.word_is(0, "group-object") {
                 group.groups.push(line.word(1).to_owned());

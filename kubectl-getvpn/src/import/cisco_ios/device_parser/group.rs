@@ -11,11 +11,7 @@ const GIKEV2_ONLY_MESSAGE: &str = "key servers use G-IKEv2 (RFC 9838) only";
 impl DeviceParser<'_> {
     /// Parses a `crypto gdoi group [ipv6] NAME` block.
     pub(super) fn parse_group(&mut self, statement: &Statement) {
-        let at = if statement.word_is(3, "ipv6") && statement.words.len() > 4 {
-            4
-        } else {
-            3
-        };
+        let at = if statement.word_is(3, "ipv6") && statement.words.len() > 4 { 4 } else { 3 };
         let name = statement.word(at).to_owned();
         if name.is_empty() {
             return self.report_unrecognised_command(statement);
@@ -86,10 +82,7 @@ impl DeviceParser<'_> {
 
     /// Parses a `server local` block.
     fn parse_server_local_block(&mut self, statement: &Statement) -> ServerLocalBlock {
-        let mut server = ServerLocalBlock {
-            line: statement.line,
-            ..ServerLocalBlock::default()
-        };
+        let mut server = ServerLocalBlock { line: statement.line, ..ServerLocalBlock::default() };
         for line in &statement.children {
             let word = |index| line.word(index).to_ascii_lowercase();
             match (word(0).as_str(), word(1).as_str()) {
@@ -144,18 +137,13 @@ impl DeviceParser<'_> {
             "address" => server.rekey_address = Some(line.line_and_referenced_name()),
             "lifetime" => {
                 let unit = if line.word_is(2, "days") { 86_400 } else { 1 };
-                match line
-                    .parse_word::<i64>(3)
-                    .and_then(|it| it.checked_mul(unit))
-                {
+                match line.parse_word::<i64>(3).and_then(|it| it.checked_mul(unit)) {
                     Some(seconds) => server.rekey_lifetime = Some((line.line, seconds)),
                     None => self.report_unrecognised_command(line),
                 }
             }
             "retransmit" if let Some(period) = line.parse_word(2) => {
-                let number = line
-                    .find_keyword("number")
-                    .and_then(|at| line.parse_word(at + 1));
+                let number = line.find_keyword("number").and_then(|at| line.parse_word(at + 1));
                 // Default to 2 retransmissions, as IOS does.
                 server.retransmit = Some((line.line, period, number.unwrap_or(2)));
                 if line.find_keyword("periodic").is_some() {
@@ -182,10 +170,7 @@ impl DeviceParser<'_> {
                 server.standard_acknowledgements = line.word_is(2, "interoperable");
             }
             "acknowledgement" => {
-                self.report_hint(
-                    line,
-                    "unicast rekeys are acknowledged as specified in RFC 9838",
-                );
+                self.report_hint(line, "unicast rekeys are acknowledged as specified in RFC 9838");
             }
             _ => self.report_unrecognised_command(line),
         }
@@ -205,10 +190,7 @@ impl DeviceParser<'_> {
                     None => self.report_unrecognised_command(line),
                 }
             } else if line.word_is(0, "protocol") {
-                self.report_hint(
-                    line,
-                    "key servers use Raft, whose timers need no configuration",
-                );
+                self.report_hint(line, "key servers use Raft, whose timers need no configuration");
             } else if !line.word_is(0, "no") {
                 self.report_unrecognised_command(line);
             }
@@ -231,20 +213,10 @@ impl DeviceParser<'_> {
                 association.replay = Some(ReplayProtection::Disabled);
             } else if line.starts_with(&["replay", "counter"]) {
                 association.replay = Some(ReplayProtection::Counter);
-                self.report_hint(
-                    line,
-                    "the counter-based anti-replay window has a fixed size",
-                );
+                self.report_hint(line, "the counter-based anti-replay window has a fixed size");
             } else if line.starts_with(&["replay", "time", "window-size"]) {
-                let (at, unit) = if line.word_is(3, "msec") {
-                    (4, 1)
-                } else {
-                    (3, 1000)
-                };
-                match line
-                    .parse_word::<i64>(at)
-                    .and_then(|it| it.checked_mul(unit))
-                {
+                let (at, unit) = if line.word_is(3, "msec") { (4, 1) } else { (3, 1000) };
+                match line.parse_word::<i64>(at).and_then(|it| it.checked_mul(unit)) {
                     Some(window) => association.replay = Some(ReplayProtection::Time(window)),
                     None => self.report_unrecognised_command(line),
                 }

@@ -54,9 +54,7 @@ impl DeviceParser<'_> {
     fn parse_isakmp_policy(&mut self, statement: &Statement) {
         let mut policy = IkePolicy {
             line: statement.line,
-            number: statement
-                .parse_word(3)
-                .unwrap_or(IKEV2_PROPOSAL_BASE_PRIORITY),
+            number: statement.parse_word(3).unwrap_or(IKEV2_PROPOSAL_BASE_PRIORITY),
             // Default to certificate authentication, as IOS does.
             pre_shared: Some(false),
             ..IkePolicy::default()
@@ -119,8 +117,7 @@ impl DeviceParser<'_> {
         if pre_shared {
             ike.pre_shared_key_lines.push(line.line);
         }
-        ike.profiles
-            .insert(statement.word(3).to_owned(), pre_shared);
+        ike.profiles.insert(statement.word(3).to_owned(), pre_shared);
     }
 
     /// Records the lines with pre-shared keys in a `crypto ikev2 keyring NAME` block.
@@ -152,17 +149,13 @@ impl DeviceParser<'_> {
             if line.word_is(0, "dn") {
                 let subject = line.words_from(1).join(" ");
                 let attributes = subject.split(',').filter(|it| it.contains('='));
-                identity
-                    .attributes
-                    .extend(attributes.map(|it| it.trim().to_owned()));
+                identity.attributes.extend(attributes.map(|it| it.trim().to_owned()));
             } else if line.word_is(0, "fqdn") {
                 identity.domain = Some(line.word(1).to_owned());
             } else if !line.word_is(0, "no") && !line.word_is(0, "description") {
                 self.report_unrecognised_command(line);
             }
         }
-        self.device
-            .identities
-            .insert(statement.word(2).to_owned(), identity);
+        self.device.identities.insert(statement.word(2).to_owned(), identity);
     }
 }

@@ -12,9 +12,7 @@ impl DeviceParser<'_> {
             line: statement.line,
             transforms: transforms.map(|word| word.to_ascii_lowercase()).collect(),
         };
-        self.device
-            .transform_sets
-            .insert(statement.word(3).to_owned(), set);
+        self.device.transform_sets.insert(statement.word(3).to_owned(), set);
         for line in &statement.children {
             if line.starts_with(&["mode", "transport"]) {
                 self.report_hint(
@@ -29,10 +27,7 @@ impl DeviceParser<'_> {
 
     /// Parses a `crypto ipsec profile NAME` block.
     pub(super) fn parse_ipsec_profile(&mut self, statement: &Statement) {
-        let mut profile = IpsecProfile {
-            line: statement.line,
-            ..IpsecProfile::default()
-        };
+        let mut profile = IpsecProfile { line: statement.line, ..IpsecProfile::default() };
         for line in &statement.children {
             if line.starts_with(&["set", "transform-set"]) {
                 profile.transform_set = Some(line.word(2).to_owned());
@@ -54,9 +49,7 @@ impl DeviceParser<'_> {
                 self.report_unrecognised_command(line);
             }
         }
-        self.device
-            .ipsec_profiles
-            .insert(statement.word(3).to_owned(), profile);
+        self.device.ipsec_profiles.insert(statement.word(3).to_owned(), profile);
     }
 
     /// Parses a global `crypto ipsec security-association …` command, which applies to all groups.

@@ -7,17 +7,11 @@ use crate::import::cisco_ios::statement::Statement;
 impl DeviceParser<'_> {
     /// Parses a `crypto map [ipv6] NAME …` command.
     pub(super) fn parse_crypto_map(&mut self, statement: &Statement) {
-        let at = if statement.word_is(2, "ipv6") && statement.words.len() > 3 {
-            3
-        } else {
-            2
-        };
+        let at = if statement.word_is(2, "ipv6") && statement.words.len() > 3 { 3 } else { 2 };
         let name = statement.word(at).to_owned();
         let gdoi = |index| statement.word_is(index, "gdoi") || statement.word_is(index, "gkm");
         if statement.word_is(at + 1, "local-address") {
-            self.device
-                .local_addresses
-                .insert(name, statement.word(at + 2).to_owned());
+            self.device.local_addresses.insert(name, statement.word(at + 2).to_owned());
         } else if gdoi(at + 1) && statement.word_is(at + 2, "fail-close") {
             self.parse_fail_close(name, statement);
         } else if gdoi(at + 2) {
@@ -53,10 +47,7 @@ impl DeviceParser<'_> {
     }
 
     fn parse_fail_close(&mut self, name: String, statement: &Statement) {
-        let mut fail_close = FailCloseBlock {
-            line: statement.line,
-            ..FailCloseBlock::default()
-        };
+        let mut fail_close = FailCloseBlock { line: statement.line, ..FailCloseBlock::default() };
         for line in &statement.children {
             if line.word_is(0, "activate") {
                 fail_close.active = true;
@@ -77,11 +68,7 @@ impl DeviceParser<'_> {
         let name = statement.words_from(1).concat();
         // Strip a trailing comment. Interface names never contain `!`.
         let name = name.split('!').next().unwrap_or_default().to_owned();
-        let mut interface = Interface {
-            line: statement.line,
-            name,
-            ..Interface::default()
-        };
+        let mut interface = Interface { line: statement.line, name, ..Interface::default() };
         for line in &statement.children {
             if line.starts_with(&["crypto", "map"]) || line.starts_with(&["ipv6", "crypto", "map"])
             {

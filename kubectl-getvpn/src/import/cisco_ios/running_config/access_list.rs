@@ -42,18 +42,10 @@ impl RunningConfig {
         // `permit` entry. That is the safe choice, because only `deny` lets traffic through
         // unencrypted.
         let duplicate = at.checked_sub(1).filter(|index| {
-            number.is_some()
-                && entries
-                    .get(*index)
-                    .is_some_and(|entry| entry.sequence == sequence)
+            number.is_some() && entries.get(*index).is_some_and(|entry| entry.sequence == sequence)
         });
         let permits = |words: &[String]| words.iter().take(2).any(|word| word == "permit");
-        let entry = Statement {
-            line,
-            words,
-            sequence,
-            ..Statement::default()
-        };
+        let entry = Statement { line, words, sequence, ..Statement::default() };
         match duplicate.and_then(|index| entries.get_mut(index)) {
             // Ignore exact duplicates, because a terminal log may show an ACL more than once.
             Some(existing)

@@ -15,9 +15,7 @@ pub(super) fn config_block_id(mode: ConfigMode, words: &[String]) -> Vec<String>
         ConfigMode::CryptoMap => {
             let map: Vec<String> = tail(2).into_iter().filter(|word| word != "ipv6").collect();
             let fail_close = map.iter().any(|word| word == "fail-close");
-            map.into_iter()
-                .take(if fail_close { 3 } else { 2 })
-                .collect()
+            map.into_iter().take(if fail_close { 3 } else { 2 }).collect()
         }
         _ => words.to_vec(),
     }
@@ -27,14 +25,8 @@ pub(super) fn config_block_id(mode: ConfigMode, words: &[String]) -> Vec<String>
 /// `gi0/1`.
 pub(in crate::import::cisco_ios) fn canonical_interface_name(name: &str) -> String {
     let name = name.to_ascii_lowercase();
-    let digits = name
-        .find(|c: char| c.is_ascii_digit())
-        .unwrap_or(name.len());
+    let digits = name.find(|c: char| c.is_ascii_digit()).unwrap_or(name.len());
     let (kind, number) = name.split_at(digits);
-    let kind: String = kind
-        .chars()
-        .filter(|c| !c.is_whitespace())
-        .take(2)
-        .collect();
+    let kind: String = kind.chars().filter(|c| !c.is_whitespace()).take(2).collect();
     format!("{kind}{number}")
 }

@@ -58,11 +58,7 @@ pub(super) fn resolve_pod_environment(
         .collect();
     let location = match node {
         Some(node) => pod_location_for_node(node),
-        None => PodLocation {
-            node: node_name,
-            zone: None,
-            node_addresses: host_addresses.clone(),
-        },
+        None => PodLocation { node: node_name, zone: None, node_addresses: host_addresses.clone() },
     };
     let mut node_addresses = host_addresses;
     if let Some(node) = node {

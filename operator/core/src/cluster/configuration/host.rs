@@ -18,27 +18,19 @@ pub fn build_for_host(view: &View<'_>, name: &HostName) -> Result<Configuration,
         let member = view.settings(namespace).catalog().members.get(&name.name)?;
         let key = GroupKey::from_member(member);
         let is_current = host::current_name(member)? == *name && host::status(member).is_some();
-        let group = view
-            .group(key)
-            .filter(|_| is_current && key.namespace == namespace)?;
+        let group = view.group(key).filter(|_| is_current && key.namespace == namespace)?;
         Some((member, member.spec.host.as_ref()?, key, group))
     };
     let (member, spec, key, group) = accepted().ok_or_else(|| {
         NotReady::new("the host's GroupMember is not accepted; see its conditions")
     })?;
     let mut membership = membership::resolve(view, member, group, &|_| Vec::new())?;
-    membership
-        .links
-        .extend(link::list_active(group).filter(|link| {
-            let scope = link::scope(link);
-            (host::networks(member).iter()).all(|network| scope.is_local(network.addr()))
-        }));
+    membership.links.extend(link::list_active(group).filter(|link| {
+        let scope = link::scope(link);
+        (host::networks(member).iter()).all(|network| scope.is_local(network.addr()))
+    }));
     let addresses = host::addresses(member);
-    let identity = PodIdentity {
-        name: &name.unique_name(),
-        namespace,
-        addresses: &addresses,
-    };
+    let identity = PodIdentity { name: &name.unique_name(), namespace, addresses: &addresses };
     let mut response = build_joined_host_config(identity, &membership).map_err(NotReady::new)?;
     let groups = vec![SubscribedGroup {
         group_id: group.spec.group_id.cast_unsigned(),
@@ -60,11 +52,7 @@ pub fn build_for_host(view: &View<'_>, name: &HostName) -> Result<Configuration,
     };
     add_feed_settings(&mut response, settings);
     let mut issuer = group.clone();
-    let certificates = issuer
-        .spec
-        .authentication
-        .certificate
-        .get_or_insert_default();
+    let certificates = issuer.spec.authentication.certificate.get_or_insert_default();
     certificates.duration_seconds = certificates.duration_seconds.min(spec.certificate_seconds);
     Ok(Configuration {
         policies_too_large: None,

@@ -31,20 +31,19 @@ pub(super) fn resolve<'a>(
     let host = (view.group(owner))
         .ok_or_else(|| NotReady::new(format!("GetVpnGroup `{owner}` does not exist")))?;
     let selector = labels::for_key_server_pods(owner.name);
-    let key_servers = (view
-        .identities(Selection::Role(key.namespace, labels::ROLE_KEY_SERVER))
-        .into_iter())
-    .filter(|pod| {
-        !pod.is_terminating
-            && !pod.addresses.is_empty()
-            && labels::contains_all(&pod.labels, &selector)
-    })
-    .filter_map(|pod| {
-        Some(KeyServerPod {
-            ordinal: names::parse_pod_ordinal(owner.name, &pod.name)?,
-            addresses: pod.addresses.clone(),
-        })
-    });
+    let key_servers =
+        (view.identities(Selection::Role(key.namespace, labels::ROLE_KEY_SERVER)).into_iter())
+            .filter(|pod| {
+                !pod.is_terminating
+                    && !pod.addresses.is_empty()
+                    && labels::contains_all(&pod.labels, &selector)
+            })
+            .filter_map(|pod| {
+                Some(KeyServerPod {
+                    ordinal: names::parse_pod_ordinal(owner.name, &pod.name)?,
+                    addresses: pod.addresses.clone(),
+                })
+            });
     // An unrelated Service with the same name might not lead to the group's key servers.
     let expected = build::build_common_metadata(owner.name, &host.uid().unwrap_or_default());
     let service = (view.service(key.namespace, &names::registration_service_name(owner.name)))
@@ -103,10 +102,7 @@ fn resolve_bypass_pods<'a>(
 
 /// Returns the addresses of the group's hosts, and of its pods that have not terminated.
 fn member_addresses(view: &View<'_>, group: GroupKey<'_>) -> Vec<IpAddr> {
-    let pods = groups::list_pods(view, group)
-        .into_iter()
-        .filter(|pod| pod.is_active());
+    let pods = groups::list_pods(view, group).into_iter().filter(|pod| pod.is_active());
     let all = pods.chain(groups::list_hosts(view, group));
-    all.flat_map(|member| member.addresses.iter().copied())
-        .collect()
+    all.flat_map(|member| member.addresses.iter().copied()).collect()
 }

@@ -54,9 +54,7 @@ pub(in crate::cluster) fn resolve_policies(
     }
     namespaces.retain(|name, labels| {
         needs_all_pods
-            || policies
-                .iter()
-                .any(|policy| depends_on_namespace(pod, policy, name, labels))
+            || policies.iter().any(|policy| depends_on_namespace(pod, policy, name, labels))
     });
     let mut members = Vec::new();
     for (name, namespace) in &namespaces {
@@ -71,11 +69,6 @@ pub(in crate::cluster) fn resolve_policies(
         (true, true) => IpBlocks::ExceptMembers(&addresses),
         (true, false) => IpBlocks::Nothing,
     };
-    let local = NetworkPolicyPodInfo {
-        pod,
-        namespace: &own_labels,
-    };
-    Ok(compute_allowed_traffic(
-        local, policies, &members, ip_blocks,
-    ))
+    let local = NetworkPolicyPodInfo { pod, namespace: &own_labels };
+    Ok(compute_allowed_traffic(local, policies, &members, ip_blocks))
 }

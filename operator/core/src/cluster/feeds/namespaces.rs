@@ -66,14 +66,7 @@ impl NamespaceSources {
             state.revision = Some(self.revision);
             states.insert(name.to_owned(), state);
             let reads = view.into_reads();
-            self.sources.insert(
-                name.to_owned(),
-                Source {
-                    reads,
-                    settings,
-                    expires_at,
-                },
-            );
+            self.sources.insert(name.to_owned(), Source { reads, settings, expires_at });
         }
         over_budget
     }
@@ -83,18 +76,13 @@ impl NamespaceSources {
     }
 
     pub(super) fn next_expiry(&self) -> Option<Instant> {
-        self.sources
-            .values()
-            .filter_map(|source| source.expires_at)
-            .min()
+        self.sources.values().filter_map(|source| source.expires_at).min()
     }
 }
 
 fn list_over_budget(state: &NamespaceState) -> BTreeSet<String> {
     let affected = state.services.iter().filter(|service| service.is_candidate);
-    affected
-        .filter_map(|service| service.over_budget.clone())
-        .collect()
+    affected.filter_map(|service| service.over_budget.clone()).collect()
 }
 
 /// `known` has the earlier results for the same settings.
@@ -105,15 +93,10 @@ fn build_state(
 ) -> (NamespaceState, Option<Instant>) {
     let settings = view.settings(name);
     let admissions = settings.admissions(name);
-    let mut known = BTreeMap::from_iter(
-        known
-            .into_iter()
-            .map(|pod| (Arc::as_ptr(&pod.workload), pod)),
-    );
+    let mut known =
+        BTreeMap::from_iter(known.into_iter().map(|pod| (Arc::as_ptr(&pod.workload), pod)));
     let pods = (view.pods(Selection::Namespace(name)).into_iter()).filter_map(|pod| {
-        known
-            .remove(&Arc::as_ptr(pod))
-            .or_else(|| AdmittedWorkload::from_pod(pod, &admissions))
+        known.remove(&Arc::as_ptr(pod)).or_else(|| AdmittedWorkload::from_pod(pod, &admissions))
     });
     let pods = Vec::from_iter(pods.chain(view.hosts(name).filter_map(AdmittedWorkload::from_host)));
 
@@ -130,19 +113,15 @@ fn build_state(
         {
             let grace =
                 remaining_node_grace(node, view.now.since_epoch).filter(|left| !left.is_zero());
-            expires_at = expires_at
-                .into_iter()
-                .chain(grace.map(|left| view.now.instant + left))
-                .min();
+            expires_at =
+                expires_at.into_iter().chain(grace.map(|left| view.now.instant + left)).min();
             if is_node_ready(node) || grace.is_some() {
                 fallbacks.extend(workload.addresses.iter().copied());
             }
         }
     }
     let list_refused = |address| {
-        let members = by_address
-            .get(&address)
-            .map(|pod| admissions.for_pod(pod).accepted);
+        let members = by_address.get(&address).map(|pod| admissions.for_pod(pod).accepted);
         match members.as_deref() {
             // With several groups, an exception of one can come before a rule of another.
             Some([member]) => list_refused_sources(settings.catalog(), member, address),
@@ -151,11 +130,8 @@ fn build_state(
     };
 
     let is_released = view.is_released(name);
-    let mut rules = settings
-        .catalog()
-        .associations()
-        .iter()
-        .flat_map(|association| &association.spec.rules);
+    let mut rules =
+        settings.catalog().associations().iter().flat_map(|association| &association.spec.rules);
     let has_address_rules = rules.any(|rule| rule.between.is_none());
     let mut services = build_streamed_services(
         &view.services(name),
@@ -169,17 +145,12 @@ fn build_state(
         service.add_fallback_endpoints(|address| fallbacks.contains(&address));
     }
     let held_back = settings.resources().members.iter().flat_map(|member| {
-        let all = member
-            .migration()
-            .into_iter()
-            .flat_map(|status| &status.held_back);
+        let all = member.migration().into_iter().flat_map(|status| &status.held_back);
         all.map(|entry| (GroupKey::from_member(member).to_string(), entry.clone()))
     });
     let encrypting = settings.resources().members.iter().filter(|member| {
         member.spec.host.is_none()
-            && member
-                .migration()
-                .is_some_and(|status| status.step > MigrationStep::InboundOnly)
+            && member.migration().is_some_and(|status| status.step > MigrationStep::InboundOnly)
     });
     let state = NamespaceState {
         encrypting_groups: encrypting

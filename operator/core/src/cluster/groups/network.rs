@@ -107,10 +107,7 @@ pub(in crate::cluster) fn describe_reliance(
             pods: own.map(|pod| &*pod.labels).collect(),
             peer_networks: list_peer_networks(view, group, &namespace),
         });
-        if let Some(bypass) = selecting
-            .without_ignored(&group.spec)
-            .describe_bypass(false)
-        {
+        if let Some(bypass) = selecting.without_ignored(&group.spec).describe_bypass(false) {
             return Some(format!(
                 "in namespace `{namespace}`, {bypass}; delete them, or list them in `ignorePluginPolicies`"
             ));
@@ -154,9 +151,7 @@ pub fn observe_announcements<'a>(
     let mut reliance = describe_reliance(view, group);
     // A linked site counts as its two members that are furthest apart.
     for link in link::list_active(group) {
-        let state = view
-            .contact(link)
-            .and_then(|contact| contact.state.as_ref());
+        let state = view.contact(link).and_then(|contact| contact.state.as_ref());
         // That site's egress policies apply only while the members of this one check.
         if state.is_none_or(|state| state.announces_flows) {
             let site = &link.link.name;

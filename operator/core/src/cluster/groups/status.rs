@@ -62,9 +62,7 @@ pub fn build_status(
             members,
             registered: rows
                 .filter(|_| inputs.policy_active == Some(true) && inputs.transient_error.is_none()),
-            last_rekey: inputs
-                .group_status_from_primary()
-                .and_then(|it| it.last_rekey.as_ref()),
+            last_rekey: inputs.group_status_from_primary().and_then(|it| it.last_rekey.as_ref()),
         };
         let next = migration.insert(planner.advance_migration(status, || observed.find_blockers()));
         conditions = networks::build_group_conditions(next, members);
@@ -73,12 +71,7 @@ pub fn build_status(
         conditions.extend(topic.unencrypted_namespaces().build_conditions());
     }
     if let Some(message) = describe_waiting_deletion(view, group) {
-        conditions.push(ConditionUpdate::new(
-            CONDITION_DELETION_WAITING,
-            true,
-            "InUse",
-            message,
-        ));
+        conditions.push(ConditionUpdate::new(CONDITION_DELETION_WAITING, true, "InUse", message));
     }
     let announcements = observe_announcements(view, group).map(|observed| observed.advance());
     let (flow_announcements, flows_checked) = announcements.unwrap_or_default();

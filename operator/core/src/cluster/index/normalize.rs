@@ -25,9 +25,8 @@ pub(super) fn group(mut group: GetVpnGroup) -> GetVpnGroup {
             ip_blocks: status.ip_blocks,
             links: status.links.into_iter().map(link).collect(),
             conditions: status.conditions,
-            key_servers: (status.key_servers)
-                .filter(|servers| servers.formations_lost > 0)
-                .map(|servers| KeyServersStatus {
+            key_servers: (status.key_servers).filter(|servers| servers.formations_lost > 0).map(
+                |servers| KeyServersStatus {
                     formations_lost: servers.formations_lost,
                     replicas: 0,
                     ready: 0,
@@ -37,7 +36,8 @@ pub(super) fn group(mut group: GetVpnGroup) -> GetVpnGroup {
                     term: None,
                     formation: None,
                     peers: Vec::new(),
-                }),
+                },
+            ),
             migration: status.migration.map(progress),
             namespaces: status.namespaces.map(|_| Vec::new()),
             encrypted_namespaces: Vec::from_iter(locked),
@@ -89,10 +89,7 @@ pub(super) fn member_settings(mut member: GroupMember) -> GroupMember {
         GroupMemberStatus {
             observed_generation: 0,
             conditions: status.conditions,
-            host: status.host.map(|host| HostStatus {
-                version: None,
-                ..host
-            }),
+            host: status.host.map(|host| HostStatus { version: None, ..host }),
             migration: status.migration.map(progress),
             leaving: status.leaving,
             network_policies: status.network_policies,
@@ -128,11 +125,8 @@ pub(super) fn node(mut node: Node) -> Node {
     node.status = node.status.map(|status| {
         let conditions = status.conditions.into_iter().flatten();
         let ready = conditions.filter(|condition| condition.type_ == "Ready");
-        let without_heartbeat = |condition| NodeCondition {
-            last_heartbeat_time: None,
-            message: None,
-            ..condition
-        };
+        let without_heartbeat =
+            |condition| NodeCondition { last_heartbeat_time: None, message: None, ..condition };
         NodeStatus {
             addresses: status.addresses,
             conditions: Some(ready.map(without_heartbeat).collect()),

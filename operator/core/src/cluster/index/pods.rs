@@ -42,16 +42,10 @@ impl PodIndexes {
     ) {
         if let Some(new) = new {
             if let Some(node) = &new.node {
-                self.by_node
-                    .entry(node.clone())
-                    .or_default()
-                    .push(Arc::clone(new));
+                self.by_node.entry(node.clone()).or_default().push(Arc::clone(new));
             }
             for address in &new.addresses {
-                self.by_address
-                    .entry(*address)
-                    .or_default()
-                    .push(Arc::clone(new));
+                self.by_address.entry(*address).or_default().push(Arc::clone(new));
                 if new.holds_addresses() {
                     self.vacant.remove(address);
                 }
@@ -65,10 +59,7 @@ impl PodIndexes {
                 if !others.any(|pod| pod.holds_addresses()) {
                     let vacant = VacantAddress {
                         address: *address,
-                        last_owner: Arc::new(Workload {
-                            pod: None,
-                            ..Workload::clone(old)
-                        }),
+                        last_owner: Arc::new(Workload { pod: None, ..Workload::clone(old) }),
                         since: now,
                     };
                     self.vacant.insert(*address, vacant);

@@ -62,10 +62,7 @@ impl Key<'_> {
             Self::Identities(selection) => {
                 matches!(selection, Selection::All | Selection::Namespace(_))
             }
-            _ => matches!(
-                self,
-                Self::Members(_) | Self::Report(_) | Self::EndpointSlices(_)
-            ),
+            _ => matches!(self, Self::Members(_) | Self::Report(_) | Self::EndpointSlices(_)),
         }
     }
 }
@@ -78,10 +75,7 @@ pub(super) struct Counters {
 
 impl Counters {
     pub(super) fn new() -> Self {
-        Self {
-            by_slot: vec![0; SLOTS],
-            total: 0,
-        }
+        Self { by_slot: vec![0; SLOTS], total: 0 }
     }
 
     pub(super) fn record_change(&mut self, key: Key<'_>) {
@@ -124,13 +118,7 @@ impl Reads {
     /// once, and to those changes in batches.
     #[must_use]
     pub fn without_volatile(&self) -> Self {
-        Self(
-            self.0
-                .iter()
-                .filter(|read| !read.is_volatile)
-                .copied()
-                .collect(),
-        )
+        Self(self.0.iter().filter(|read| !read.is_volatile).copied().collect())
     }
 
     pub(super) fn compact(mut self) -> Self {

@@ -37,11 +37,7 @@ fn reuse<T: PartialEq>(old: Option<&Arc<T>>, new: T) -> Arc<T> {
 }
 
 fn list_applying<'a, K: Resource + 'a>(objects: impl Iterator<Item = &'a Arc<K>>) -> Vec<Arc<K>> {
-    Vec::from_iter(
-        objects
-            .filter(|object| is_in_effect(object.meta()))
-            .cloned(),
-    )
+    Vec::from_iter(objects.filter(|object| is_in_effect(object.meta())).cloned())
 }
 
 impl Index {
@@ -51,10 +47,7 @@ impl Index {
         let new = new.map(|group| StoredGroup {
             has_record: (group.status.as_ref()).is_some_and(|status| status.admissions.is_some()),
             admissions: recorded_admissions(&group).map(<[_]>::to_vec),
-            settings: reuse(
-                old.as_ref().map(|old| &old.settings),
-                normalize::group(group),
-            ),
+            settings: reuse(old.as_ref().map(|old| &old.settings), normalize::group(group)),
         });
         let is_same = (old.as_ref().zip(new.as_ref())).is_some_and(|(old, new)| {
             Arc::ptr_eq(&old.settings, &new.settings)
@@ -63,8 +56,7 @@ impl Index {
         });
         groups.extend(new.map(|group| (name.to_owned(), group)));
         if !is_same {
-            self.counters
-                .record_change(Key::Admissions(namespace, name));
+            self.counters.record_change(Key::Admissions(namespace, name));
             self.refresh_all_resources();
         }
     }
@@ -110,10 +102,7 @@ impl Index {
     }
 
     pub(super) fn refresh_all_resources(&mut self) {
-        let groups = self
-            .namespaces
-            .values()
-            .flat_map(|objects| objects.groups.values());
+        let groups = self.namespaces.values().flat_map(|objects| objects.groups.values());
         let recorded = groups.flat_map(|group| &group.admissions).flatten();
         let names = (self.namespaces.keys()).chain(recorded.map(|entry| &entry.namespace));
         for name in BTreeSet::from_iter(names.cloned()) {
@@ -129,9 +118,7 @@ impl Index {
         let local = NamespaceResources {
             groups: list_applying(groups.map(|group| &group.settings)),
             associations: list_applying(
-                objects
-                    .iter()
-                    .flat_map(|objects| objects.associations.values()),
+                objects.iter().flat_map(|objects| objects.associations.values()),
             ),
             members: list_applying(members.map(|member| &member.settings)),
             ..NamespaceResources::default()
@@ -139,10 +126,7 @@ impl Index {
         let resources = self.add_other_namespaces(name, local);
         self.refresh_participation(name);
         let empty = NamespaceResources::default();
-        let old = self
-            .namespaces
-            .get(name)
-            .map_or(&empty, |objects| &objects.resources);
+        let old = self.namespaces.get(name).map_or(&empty, |objects| &objects.resources);
         if !old.is_same(&resources) {
             let objects = self.namespace_mut(name);
             objects.resources = resources;
@@ -169,27 +153,15 @@ impl Index {
                 let home = self.namespaces.get(key.namespace).into_iter();
                 let associations = (home.flat_map(|objects| objects.associations.values()))
                     .filter(|association| GroupKey::from_association(association) == key);
-                resources
-                    .shared_associations
-                    .extend(list_applying(associations));
+                resources.shared_associations.extend(list_applying(associations));
                 resources.shared_groups.push(Arc::clone(group));
             }
         }
-        for group in self
-            .namespaces
-            .values()
-            .flat_map(|objects| objects.groups.values())
-        {
-            let records = list_records(
-                &group.settings,
-                group.admissions.as_deref(),
-                name,
-                members(),
-            );
+        for group in self.namespaces.values().flat_map(|objects| objects.groups.values()) {
+            let records =
+                list_records(&group.settings, group.admissions.as_deref(), name, members());
             let with_group = |entry| (Arc::clone(&group.settings), entry);
-            resources
-                .admissions
-                .extend(records.into_iter().map(with_group));
+            resources.admissions.extend(records.into_iter().map(with_group));
         }
         resources
     }
@@ -216,31 +188,20 @@ impl Index {
             if participants.get(name) != new.as_ref() {
                 participants.remove(name);
                 participants.extend(new.map(|labels| (name.to_owned(), labels)));
-                self.counters
-                    .record_change(Key::Participants(&group.0, &group.1));
+                self.counters.record_change(Key::Participants(&group.0, &group.1));
             }
             !participants.is_empty()
         });
     }
 
     fn find_group(&self, key: GroupKey<'_>) -> Option<&Arc<GetVpnGroup>> {
-        Some(
-            &self
-                .namespaces
-                .get(key.namespace)?
-                .groups
-                .get(key.name)?
-                .settings,
-        )
+        Some(&self.namespaces.get(key.namespace)?.groups.get(key.name)?.settings)
     }
 
     /// Returns only `kubernetes.io/metadata.name` if the Namespace object is unknown.
     pub(super) fn labels_of(&self, namespace: &str) -> Arc<Labels> {
         let only_name =
             || Arc::new([(NAMESPACE_NAME_LABEL.to_owned(), namespace.to_owned())].into());
-        self.namespace_labels
-            .get(namespace)
-            .cloned()
-            .unwrap_or_else(only_name)
+        self.namespace_labels.get(namespace).cloned().unwrap_or_else(only_name)
     }
 }

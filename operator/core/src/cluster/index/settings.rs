@@ -33,9 +33,7 @@ impl NamespaceResources {
     /// Compares by pointer, because the index replaces an object only if it differs.
     pub(super) fn is_same(&self, other: &Self) -> bool {
         fn are_same<K>(left: &[Arc<K>], right: &[Arc<K>]) -> bool {
-            left.iter()
-                .map(Arc::as_ptr)
-                .eq(right.iter().map(Arc::as_ptr))
+            left.iter().map(Arc::as_ptr).eq(right.iter().map(Arc::as_ptr))
         }
         fn records(
             all: &NamespaceResources,
@@ -82,10 +80,7 @@ impl ValidatedNamespace {
             );
             let policies = validation.groups.iter().filter_map(|validated| {
                 let name = validated.group.metadata.name.as_deref()?;
-                Some((
-                    name,
-                    policy::build_with_group_isolation(validated.outcome.as_ref().ok()?),
-                ))
+                Some((name, policy::build_with_group_isolation(validated.outcome.as_ref().ok()?)))
             });
             ValidationResults {
                 policies: policies.collect(),

@@ -36,11 +36,7 @@ pub struct View<'a> {
 
 impl<'a> View<'a> {
     pub(super) fn new(index: &'a Index, now: Now) -> Self {
-        Self {
-            index,
-            now,
-            reads: RefCell::default(),
-        }
+        Self { index, now, reads: RefCell::default() }
     }
 
     pub fn into_reads(self) -> Reads {
@@ -48,9 +44,7 @@ impl<'a> View<'a> {
     }
 
     fn read(&self, key: Key<'_>) {
-        self.index
-            .counters
-            .record_read(key, &mut self.reads.borrow_mut());
+        self.index.counters.record_read(key, &mut self.reads.borrow_mut());
     }
 
     fn objects(&self, namespace: &str) -> &'a NamespaceIndex {
@@ -90,14 +84,8 @@ impl<'a> View<'a> {
     /// Returns every watched namespace with its [`Self::known_labels`].
     pub fn watched_namespaces(&self) -> BTreeMap<&'a str, Arc<Labels>> {
         self.read(Key::AllNamespaces);
-        let names = self
-            .index
-            .namespace_labels
-            .keys()
-            .chain(&self.options().watch_namespaces);
-        names
-            .map(|name| (name.as_str(), self.index.labels_of(name)))
-            .collect()
+        let names = self.index.namespace_labels.keys().chain(&self.options().watch_namespaces);
+        names.map(|name| (name.as_str(), self.index.labels_of(name))).collect()
     }
 
     /// Returns whether `unprotect --now` has released the namespace.
@@ -115,21 +103,16 @@ impl<'a> View<'a> {
     pub fn group(&self, key: GroupKey<'_>) -> Option<&'a GetVpnGroup> {
         self.read(Key::Settings(key.namespace));
         let mut groups = self.objects(key.namespace).resources.groups.iter();
-        groups
-            .find(|group| GroupKey::from_group(group) == key)
-            .map(AsRef::as_ref)
+        groups.find(|group| GroupKey::from_group(group) == key).map(AsRef::as_ref)
     }
 
     /// Returns whether the group has seen pods of `namespace` encrypt, or keeps no such record.
     pub fn has_encrypted(&self, key: GroupKey<'_>, namespace: &str) -> bool {
         self.read(Key::Admissions(key.namespace, key.name));
-        self.objects(key.namespace)
-            .groups
-            .get(key.name)
-            .is_some_and(|group| {
-                let mut admissions = group.admissions.iter().flatten();
-                !group.has_record || admissions.any(|entry| entry.namespace == namespace)
-            })
+        self.objects(key.namespace).groups.get(key.name).is_some_and(|group| {
+            let mut admissions = group.admissions.iter().flatten();
+            !group.has_record || admissions.any(|entry| entry.namespace == namespace)
+        })
     }
 
     /// Returns whether the group's `status.admissions` has any entry.
@@ -143,10 +126,7 @@ impl<'a> View<'a> {
     pub fn is_recorded(&self, key: GroupKey<'_>, member: &GroupMember) -> bool {
         self.read(Key::Admissions(key.namespace, key.name));
         let group = self.objects(key.namespace).groups.get(key.name);
-        let mut entries = group
-            .into_iter()
-            .flat_map(|group| &group.admissions)
-            .flatten();
+        let mut entries = group.into_iter().flat_map(|group| &group.admissions).flatten();
         entries.any(|entry| {
             Some(&entry.namespace) == member.metadata.namespace.as_ref()
                 && Some(&entry.group_member) == member.metadata.name.as_ref()
@@ -167,10 +147,7 @@ impl<'a> View<'a> {
     /// Returns a namespace's GroupMembers with their conditions, including those being deleted.
     pub fn members(&self, namespace: &str) -> impl Iterator<Item = &'a Arc<GroupMember>> + use<'a> {
         self.read(Key::Members(namespace));
-        self.objects(namespace)
-            .members
-            .values()
-            .map(|member| &member.object)
+        self.objects(namespace).members.values().map(|member| &member.object)
     }
 
     /// Returns the hosts of the GroupMembers in `namespace`, including those being deleted.
@@ -196,10 +173,7 @@ impl<'a> View<'a> {
     /// Like [`Self::pods`], for a decision that does not depend on their status.
     pub fn identities(&self, selection: Selection<'_>) -> Vec<&'a Identity> {
         self.read(Key::Identities(selection));
-        self.select(selection)
-            .into_iter()
-            .map(|pod| &pod.identity)
-            .collect()
+        self.select(selection).into_iter().map(|pod| &pod.identity).collect()
     }
 
     /// Returns a namespace's pods without recording the read, for what a periodic update covers.
@@ -220,16 +194,16 @@ impl<'a> View<'a> {
         let index = self.index;
         let in_namespace = |name| self.objects(name).pods.values();
         match selection {
-            Selection::All => (index.namespaces.values())
-                .flat_map(|objects| objects.pods.values())
-                .collect(),
+            Selection::All => {
+                (index.namespaces.values()).flat_map(|objects| objects.pods.values()).collect()
+            }
             Selection::Namespace(name) => in_namespace(name).collect(),
             Selection::Name(namespace, name) => {
                 Vec::from_iter(self.objects(namespace).pods.get(name))
             }
-            Selection::Role(namespace, role) => in_namespace(namespace)
-                .filter(|pod| pod.role() == Some(role))
-                .collect(),
+            Selection::Role(namespace, role) => {
+                in_namespace(namespace).filter(|pod| pod.role() == Some(role)).collect()
+            }
             Selection::GroupMember(namespace, name) => {
                 let all = &self.settings(namespace).catalog().members;
                 let is_named =
@@ -238,13 +212,9 @@ impl<'a> View<'a> {
                     .collect()
             }
             Selection::Node(name) => index.pods.by_node.get(name).into_iter().flatten().collect(),
-            Selection::Address(address) => index
-                .pods
-                .by_address
-                .get(&address)
-                .into_iter()
-                .flatten()
-                .collect(),
+            Selection::Address(address) => {
+                index.pods.by_address.get(&address).into_iter().flatten().collect()
+            }
         }
     }
 
@@ -263,19 +233,14 @@ impl<'a> View<'a> {
     pub fn find_owner(&self, address: IpAddr) -> Option<Owner<'a>> {
         let index = self.index;
         let pods = index.pods.by_address.get(&address).into_iter().flatten();
-        let pod = pods
-            .filter(|pod| pod.holds_addresses())
-            .max_by_key(|pod| pod.started_at);
+        let pod = pods.filter(|pod| pod.holds_addresses()).max_by_key(|pod| pod.started_at);
         let former = || {
             let vacant = index.pods.vacant.get(&address)?;
             (self.now.instant < vacant.since + FORMER_MEMBER_TIMEOUT).then_some(&vacant.last_owner)
         };
         let has_address = |host: &&Arc<Workload>| host.addresses.contains(&address);
-        let has_network = |host: &&Arc<Workload>| {
-            host.networks
-                .iter()
-                .any(|network| network.contains(&address))
-        };
+        let has_network =
+            |host: &&Arc<Workload>| host.networks.iter().any(|network| network.contains(&address));
         if let Some(workload) = pod.or_else(|| index.hosts.values().find(has_address)) {
             Some(Owner::Workload(workload))
         } else if let Some(service) = index.cluster_ips.get(&address) {
@@ -304,20 +269,12 @@ impl<'a> View<'a> {
 
     pub fn services(&self, namespace: &str) -> Vec<&'a Service> {
         self.read(Key::Services(namespace));
-        self.objects(namespace)
-            .services
-            .values()
-            .map(AsRef::as_ref)
-            .collect()
+        self.objects(namespace).services.values().map(AsRef::as_ref).collect()
     }
 
     pub fn endpoint_slices(&self, namespace: &str) -> Vec<&'a EndpointSlice> {
         self.read(Key::EndpointSlices(namespace));
-        self.objects(namespace)
-            .slices
-            .values()
-            .map(AsRef::as_ref)
-            .collect()
+        self.objects(namespace).slices.values().map(AsRef::as_ref).collect()
     }
 
     /// Returns a Service and its EndpointSlices.
@@ -343,10 +300,7 @@ impl<'a> View<'a> {
         let Some(objects) = self.index.namespaces.get(namespace) else {
             return find(self).into();
         };
-        let mut cached = objects
-            .dnat_candidates
-            .lock()
-            .unwrap_or_else(PoisonError::into_inner);
+        let mut cached = objects.dnat_candidates.lock().unwrap_or_else(PoisonError::into_inner);
         cached.take_if(|(reads, _)| self.index.has_changed(reads));
         let (reads, found) = cached.get_or_insert_with(|| {
             let view = self.index.view(self.now);
@@ -364,11 +318,7 @@ impl<'a> View<'a> {
 
     pub fn network_policies(&self, namespace: &str) -> Vec<&'a NetworkPolicy> {
         self.read(Key::NetworkPolicies(namespace));
-        self.objects(namespace)
-            .network_policies
-            .values()
-            .map(AsRef::as_ref)
-            .collect()
+        self.objects(namespace).network_policies.values().map(AsRef::as_ref).collect()
     }
 
     /// Returns `None` until this replica has tried to reach the link's other site.

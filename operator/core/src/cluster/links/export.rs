@@ -23,44 +23,23 @@ use crate::workload::Workload;
 /// The caller adds the operator's CAs.
 pub fn build_site_state(view: &View<'_>, group: &GetVpnGroup, link: &LinkStatus) -> SiteState {
     let (key, scope) = (GroupKey::from_group(group), link::scope(link));
-    let declared = group
-        .spec
-        .links
-        .iter()
-        .find(|entry| entry.name == link.link.name);
-    let (site, entry) = group
-        .spec
-        .site
-        .as_ref()
-        .zip(declared)
-        .unwrap_or((&link.site, &link.link));
+    let declared = group.spec.links.iter().find(|entry| entry.name == link.link.name);
+    let (site, entry) = group.spec.site.as_ref().zip(declared).unwrap_or((&link.site, &link.link));
     let local_addresses = |addresses: &[IpAddr]| {
-        Vec::from_iter(
-            addresses
-                .iter()
-                .copied()
-                .filter(|address| scope.is_local(*address)),
-        )
+        Vec::from_iter(addresses.iter().copied().filter(|address| scope.is_local(*address)))
     };
     let operator_labels = labels::from_pairs(&OPERATOR_POD_LABELS);
-    let operators = (view
-        .identities(Selection::Namespace(key.namespace))
-        .into_iter())
-    .filter(|pod| pod.is_active() && labels::contains_all(&pod.labels, &operator_labels));
+    let operators = (view.identities(Selection::Namespace(key.namespace)).into_iter())
+        .filter(|pod| pod.is_active() && labels::contains_all(&pod.labels, &operator_labels));
     let mut state = SiteState {
         networks: site.networks.clone(),
         peer_networks: entry.networks.clone(),
         announces_flows: group.spec.flow_announcements.is_some()
             || groups::describe_reliance(view, group).is_some(),
         progress: link.progress.clone(),
-        operators: operators
-            .flat_map(|pod| local_addresses(&pod.addresses))
-            .collect(),
+        operators: operators.flat_map(|pod| local_addresses(&pod.addresses)).collect(),
         registrants: link.local_members.clone(),
-        key_servers: link
-            .key_servers
-            .clone()
-            .filter(|_| link::runs_key_servers(link)),
+        key_servers: link.key_servers.clone().filter(|_| link::runs_key_servers(link)),
         ..SiteState::default()
     };
     if link.progress.step.is_none() {
@@ -81,10 +60,7 @@ pub fn build_site_state(view: &View<'_>, group: &GetVpnGroup, link: &LinkStatus)
     });
     for host in encrypting {
         add(&mut state, host);
-        let networks = host
-            .networks
-            .iter()
-            .filter(|network| single_address(network).is_none());
+        let networks = host.networks.iter().filter(|network| single_address(network).is_none());
         state.gateway_networks.extend(networks);
     }
     let (namespaces, group_name) = (groups::list_namespaces(view, key), key.to_string());
@@ -109,9 +85,7 @@ pub fn build_site_state(view: &View<'_>, group: &GetVpnGroup, link: &LinkStatus)
             list_shared_services(view.services(namespace), || view.endpoint_slices(namespace));
         for (port, mut endpoints) in services.iter().flat_map(|service| service.export()) {
             endpoints.retain(|endpoint| state.is_member(endpoint.ip()));
-            state
-                .endpoints
-                .extend((!endpoints.is_empty()).then(|| (port.to_string(), endpoints)));
+            state.endpoints.extend((!endpoints.is_empty()).then(|| (port.to_string(), endpoints)));
         }
     }
     state

@@ -74,14 +74,7 @@ impl<'a> Members<'a> {
             }
         };
         let all = pods.chain(hosts).map(observe).collect();
-        Self {
-            view,
-            group,
-            link,
-            scope,
-            remote,
-            all,
-        }
+        Self { view, group, link, scope, remote, all }
     }
 
     fn name_all(&self, text: &str, matches: impl Fn(&Member<'_>) -> bool) -> Option<String> {
@@ -90,19 +83,12 @@ impl<'a> Members<'a> {
     }
 
     fn link_report(&self, member: &Member<'_>) -> Option<LinkReport> {
-        member
-            .report?
-            .links
-            .as_ref()?
-            .get(&self.link.link.name)
-            .copied()
+        member.report?.links.as_ref()?.get(&self.link.link.name).copied()
     }
 
     fn age(&self, member: &Member<'_>) -> i64 {
         let created = member.identity.created.as_ref();
-        created.map_or(i64::MAX, |created| {
-            self.view.now.seconds() - created.0.as_second()
-        })
+        created.map_or(i64::MAX, |created| self.view.now.seconds() - created.0.as_second())
     }
 
     fn seconds_in_step(&self) -> i64 {
@@ -123,10 +109,7 @@ impl<'a> Members<'a> {
         };
         let text = "these members are too old for links; upgrade the node agents, and restart the pods that have a sidecar";
         let unfit = (self.name_all(text, is_old)).or_else(|| {
-            self.name_all(
-                "`site.networks` lacks the addresses of these pods",
-                is_outside,
-            )
+            self.name_all("`site.networks` lacks the addresses of these pods", is_outside)
         });
         let is_unknown =
             |member: &Member<'_>| member.report.is_none() && self.age(member) > NEW_POD_SECONDS;
@@ -162,17 +145,12 @@ impl<'a> Members<'a> {
         };
         let is_starting = step == InboundOnly && self.seconds_in_step() < NEW_POD_SECONDS;
         let lacks_keys = |member: &Member<'_>| {
-            self.link_report(member)
-                .is_some_and(|report| !report.has_keys)
+            self.link_report(member).is_some_and(|report| !report.has_keys)
                 && (is_starting || self.age(member) > NEW_POD_SECONDS)
         };
         if let Some(message) = self.name_all("members do not have the link's keys", lacks_keys) {
             return Some((
-                if is_starting {
-                    REASON_MIGRATING
-                } else {
-                    REASON_KEYS_MISSING
-                },
+                if is_starting { REASON_MIGRATING } else { REASON_KEYS_MISSING },
                 message,
             ));
         }
@@ -187,13 +165,7 @@ impl<'a> Members<'a> {
             );
             return Some((REASON_PROBES_LOST, message));
         }
-        let hold = self
-            .group
-            .spec
-            .migration
-            .clone()
-            .unwrap_or_default()
-            .hold_seconds;
+        let hold = self.group.spec.migration.clone().unwrap_or_default().hold_seconds;
         let seconds = match step {
             InboundOnly => MIN_STEP_SECONDS.max(hold.into()),
             _ => MIN_STEP_SECONDS.min(hold.into()),
@@ -208,10 +180,7 @@ impl<'a> Members<'a> {
         let asks = step == InboundOnly
             && self.link.link.blocked_flows == BlockedFlows::Wait
             && !link::has_cut_consent(self.group, self.link);
-        let flows = describe(
-            "encryption would cut these flows",
-            self.list_cut_flows(seconds),
-        );
+        let flows = describe("encryption would cut these flows", self.list_cut_flows(seconds));
         let message = format!(
             "{}. Protect their other ends, exempt them with `bypass`, or set `blockedFlows: Cut` (`link add --cut-flows`)",
             flows.filter(|_| asks)?
@@ -253,14 +222,9 @@ impl<'a> Members<'a> {
             let flows = report.flows.iter().filter(is_active).map(|(flow, _)| flow);
             let flows = Vec::from_iter(flows.filter(|flow| is_outsider(flow.peer)));
             found.extend(
-                flows
-                    .iter()
-                    .map(|flow| format!("{} (not a member)", describe_flow(&name, flow))),
+                flows.iter().map(|flow| format!("{} (not a member)", describe_flow(&name, flow))),
             );
-            let denied = report
-                .denied_flows
-                .iter()
-                .filter(|flow| self.scope.is_remote(flow.peer));
+            let denied = report.denied_flows.iter().filter(|flow| self.scope.is_remote(flow.peer));
             found.extend(
                 denied.map(|flow| format!("{} (NetworkPolicy)", describe_flow(&name, flow))),
             );

@@ -62,11 +62,7 @@ pub(super) fn list_warnings(
                 let may_call = |endpoint: &SocketAddr| {
                     policies.allows(Outbound, endpoint.ip(), protocol, endpoint.port())
                 };
-                let mut theirs = remote
-                    .endpoints
-                    .get(&port.to_string())
-                    .into_iter()
-                    .flatten();
+                let mut theirs = remote.endpoints.get(&port.to_string()).into_iter().flatten();
                 if local.iter().any(may_call) && theirs.any(|endpoint| !may_call(endpoint)) {
                     warnings.insert(format!(
                         "a NetworkPolicy keeps {workload} from the endpoints of {port} in `{site}`; {remedy}"

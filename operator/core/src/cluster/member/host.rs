@@ -27,11 +27,8 @@ use crate::traffic::ledgers::Ledgers;
 use crate::workload::Workload;
 
 /// The conditions that say nothing about a host.
-const POD_CONDITIONS: [&str; 3] = [
-    CONDITION_INJECTION_ALLOWED,
-    CONDITION_POLICY_IN_SYNC,
-    CONDITION_VERSION_CURRENT,
-];
+const POD_CONDITIONS: [&str; 3] =
+    [CONDITION_INJECTION_ALLOWED, CONDITION_POLICY_IN_SYNC, CONDITION_VERSION_CURRENT];
 
 pub fn plan_host(
     view: &View<'_>,
@@ -44,18 +41,13 @@ pub fn plan_host(
     let workload = Workload::from_host(member);
     let settings = view.settings(&workload.namespace);
     let roster = topic.map_or_else(Vec::new, |topic| topic.pod_states(view.now.instant));
-    let rejection = settings
-        .borrow_dependent()
-        .validation
-        .rejection("GroupMember", &workload.name);
+    let rejection = settings.borrow_dependent().validation.rejection("GroupMember", &workload.name);
     let rejection =
         (rejection.cloned()).or_else(|| check_new_addresses(view, member, &roster).err());
     let policy = settings.policy(key.name);
 
     let name = host::current_name(member);
-    let is_silent = roster
-        .iter()
-        .all(|state| state.uid != workload.uid || state.is_silent());
+    let is_silent = roster.iter().all(|state| state.uid != workload.uid || state.is_silent());
     let observed = HostObservation {
         member,
         is_registered: (inputs.registered.zip(name))
@@ -65,10 +57,7 @@ pub fn plan_host(
         now: view.now.time(),
     };
     let host_status = observed.next_status(rejection.is_none() && policy.is_some());
-    let pods = roster
-        .iter()
-        .filter(|state| !state.is_host)
-        .flat_map(|state| state.addresses);
+    let pods = roster.iter().filter(|state| !state.is_host).flat_map(|state| state.addresses);
     let mut conditions = Vec::from_iter(
         host::describe_pods_outside_networks(member, pods.copied()).map(|message| {
             ConditionUpdate::new(
@@ -81,9 +70,7 @@ pub fn plan_host(
     );
 
     // The first step is written together with `joinTime`, so no member sees the host without one.
-    let has_joined = host_status
-        .as_ref()
-        .is_some_and(|status| status.join_time.is_some());
+    let has_joined = host_status.as_ref().is_some_and(|status| status.join_time.is_some());
     let own = [&workload];
     let accepted =
         (group.zip(policy).filter(|_| has_joined)).map(|(group, policy)| AcceptedMember {
@@ -129,9 +116,7 @@ pub fn plan_host(
         pods: None,
         host: host_status,
         migration,
-        exposure: accepted
-            .as_ref()
-            .and_then(AcceptedMember::build_exposure_status),
+        exposure: accepted.as_ref().and_then(AcceptedMember::build_exposure_status),
         traffic: accepted.and_then(|accepted| accepted.build_traffic_status(ledgers)),
         ..compute_status_with_conditions(&inputs, conditions)
     };
@@ -161,20 +146,14 @@ fn check_new_addresses(
         .pods(Selection::All)
         .into_iter()
         .filter(|pod| pod.pod.is_some() || pod.holds_addresses());
-    used.extend(
-        pods.flat_map(|pod| &pod.addresses)
-            .map(|address| ((*address).into(), "a pod")),
-    );
+    used.extend(pods.flat_map(|pod| &pod.addresses).map(|address| ((*address).into(), "a pod")));
     let services = view.namespace_names().flat_map(|name| view.services(name));
     used.extend(
-        services
-            .flat_map(cluster_ips_of_service)
-            .map(|address| (address.into(), "a Service")),
+        services.flat_map(cluster_ips_of_service).map(|address| (address.into(), "a Service")),
     );
     let others = view.members(&member.namespace().unwrap_or_default());
     host::check_overlaps(member, &Vec::from_iter(others.map(AsRef::as_ref)), used)?;
-    let outdated = roster
-        .iter()
-        .filter(|pod| pod.report.is_some_and(|(report, _)| !report.supports_hosts));
+    let outdated =
+        roster.iter().filter(|pod| pod.report.is_some_and(|(report, _)| !report.supports_hosts));
     host::check_support(member, outdated.map(|pod| (pod.namespace, pod.name)))
 }

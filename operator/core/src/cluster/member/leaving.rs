@@ -54,18 +54,11 @@ impl Departure<'_> {
             Some(blocker) => format!("{summary}; {blocker}"),
             None => summary.to_owned(),
         };
-        (
-            phase,
-            ConditionUpdate::new(CONDITION_LEAVING, true, leaving_reason(phase), message),
-        )
+        (phase, ConditionUpdate::new(CONDITION_LEAVING, true, leaving_reason(phase), message))
     }
 
     fn namespace(&self) -> &str {
-        self.member
-            .metadata
-            .namespace
-            .as_deref()
-            .unwrap_or_default()
+        self.member.metadata.namespace.as_deref().unwrap_or_default()
     }
 
     fn list_pods(&self) -> impl Iterator<Item = &Workload> {
@@ -73,9 +66,7 @@ impl Departure<'_> {
     }
 
     fn is_encrypting(&self) -> bool {
-        self.view
-            .group(GroupKey::from_member(self.member))
-            .is_some()
+        self.view.group(GroupKey::from_member(self.member)).is_some()
             && !self.view.is_released(self.namespace())
             && (self.member.migration())
                 .is_none_or(|status| status.step > MigrationStep::InboundOnly)
@@ -122,14 +113,9 @@ impl Departure<'_> {
                 && networks::migration_status(group).is_none_or(|status| status.from.is_none());
             return (!is_plain).then(|| "rules with CIDRs cannot be turned off for single pods; set `direction: ReceiveOnly` in the group first".to_owned());
         }
-        describe_lock(group, self.namespace())
-            .or_else(|| self.describe_strict_peers())
-            .or_else(|| {
-                self.member
-                    .migration()
-                    .is_none()
-                    .then(|| "waiting for the first step".to_owned())
-            })
+        describe_lock(group, self.namespace()).or_else(|| self.describe_strict_peers()).or_else(
+            || self.member.migration().is_none().then(|| "waiting for the first step".to_owned()),
+        )
     }
 
     /// Names only the namespaces of other tenants, because a tenant can read the message.
@@ -201,12 +187,5 @@ fn next(
     following: LeavingPhase,
     blocker: Option<String>,
 ) -> (LeavingPhase, Option<String>) {
-    (
-        if blocker.is_some() {
-            current
-        } else {
-            following
-        },
-        blocker,
-    )
+    (if blocker.is_some() { current } else { following }, blocker)
 }

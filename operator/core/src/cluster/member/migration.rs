@@ -59,11 +59,7 @@ pub(super) struct AcceptedMember<'a> {
 
 impl AcceptedMember<'_> {
     pub(super) fn namespace(&self) -> &str {
-        self.member
-            .metadata
-            .namespace
-            .as_deref()
-            .unwrap_or_default()
+        self.member.metadata.namespace.as_deref().unwrap_or_default()
     }
 
     pub(super) fn has_member_to_member_rule(&self) -> bool {
@@ -106,12 +102,7 @@ impl AcceptedMember<'_> {
         let pods = NamespacePods {
             name: self.namespace(),
             labels: self.view.namespace_labels(self.namespace()),
-            pods: self
-                .pods
-                .iter()
-                .chain(self.unjoined)
-                .map(|pod| &*pod.labels)
-                .collect(),
+            pods: self.pods.iter().chain(self.unjoined).map(|pod| &*pod.labels).collect(),
             peer_networks: groups::list_peer_networks(self.view, self.group, self.namespace()),
         };
         policies.build_condition(self.group, &pods)
@@ -121,12 +112,7 @@ impl AcceptedMember<'_> {
         &self,
         plugin_policies: Option<&ConditionUpdate>,
     ) -> Option<MigrationStatus> {
-        let Self {
-            view,
-            member,
-            group,
-            ..
-        } = *self;
+        let Self { view, member, group, .. } = *self;
         // A host has traffic before it joins, and a pod after it leaves, so both take the steps.
         let is_host = member.spec.host.is_some();
         let default = (is_host || should_leave(member)).then(Migration::default);
@@ -159,17 +145,12 @@ impl AcceptedMember<'_> {
             // it. A member alone proves nothing: `unprotect` leaves sidecars on dead nodes behind.
             let encrypts = self.pods.iter().any(|pod| pod.is_active())
                 && view.has_encrypted(key, self.namespace());
-            let has_plain_pods = self
-                .unjoined
-                .iter()
-                .any(|pod| not_joined.contains(&pod.name));
+            let has_plain_pods = self.unjoined.iter().any(|pod| not_joined.contains(&pod.name));
             let needs_steps = has_plain_pods || is_rehearsal || plugin_policies.is_some();
             let mut first = planner.initial_status(is_released || (needs_steps && !encrypts));
             // Without steps, it is still not complete while any plaintext may remain.
-            let has_pods = self
-                .pods
-                .iter()
-                .any(|pod| pod.is_active() || (pod.is_running && !pod.is_finished));
+            let has_pods =
+                self.pods.iter().any(|pod| pod.is_active() || (pod.is_running && !pod.is_finished));
             if has_pods
                 || !(not_joined.is_empty()
                     && terminating.is_empty()
@@ -240,47 +221,29 @@ impl AcceptedMember<'_> {
     fn list_terminating_pods(&self) -> Vec<String> {
         let behind = self.pods.iter().filter(|pod| {
             let is_behind = pod.holds_addresses()
-                && self
-                    .pod_state(pod)
-                    .is_none_or(|state| state.applied < state.step_since);
+                && self.pod_state(pod).is_none_or(|state| state.applied < state.step_since);
             pod.is_terminating && (is_behind || self.is_unreachable(pod))
         });
         // The feed may not have seen yet that such a pod has stopped.
-        let unblocked = (self
-            .topic
-            .into_iter()
-            .flat_map(MembershipTopic::terminating_outsiders))
-        .filter(|pod| {
-            pod.namespace == self.namespace()
-                && self
-                    .view
-                    .pod(&pod.namespace, &pod.name)
-                    .is_none_or(|current| current.uid != pod.uid || !current.holds_addresses())
-        });
-        let all = self
-            .terminating
-            .iter()
-            .chain(behind)
-            .copied()
-            .chain(unblocked);
+        let unblocked = (self.topic.into_iter().flat_map(MembershipTopic::terminating_outsiders))
+            .filter(|pod| {
+                pod.namespace == self.namespace()
+                    && self
+                        .view
+                        .pod(&pod.namespace, &pod.name)
+                        .is_none_or(|current| current.uid != pod.uid || !current.holds_addresses())
+            });
+        let all = self.terminating.iter().chain(behind).copied().chain(unblocked);
         let running = all.filter(|pod| !pod.uses_host_network && self.view.is_on_ready_node(pod));
         running.map(|pod| pod.name.clone()).collect()
     }
 
     fn list_stale_endpoints(&self) -> BTreeSet<IpAddr> {
-        let pods = self
-            .view
-            .pods(Selection::Namespace(self.namespace()))
-            .into_iter();
+        let pods = self.view.pods(Selection::Namespace(self.namespace())).into_iter();
         let holders = pods.filter(|pod| pod.pod.is_some() || pod.holds_addresses());
         let nodes = (self.view.nodes()).flat_map(|node| pod_location_for_node(node).node_addresses);
-        let in_use = holders
-            .flat_map(|pod| pod.addresses.iter().copied())
-            .chain(nodes);
-        find_stale_endpoints(
-            self.view.endpoint_slices(self.namespace()),
-            &in_use.collect(),
-        )
+        let in_use = holders.flat_map(|pod| pod.addresses.iter().copied()).chain(nodes);
+        find_stale_endpoints(self.view.endpoint_slices(self.namespace()), &in_use.collect())
     }
 
     /// Builds the conditions that name the namespaces with which the pods cannot encrypt.
@@ -313,25 +276,15 @@ impl AcceptedMember<'_> {
                 message,
             )];
         }
-        status
-            .map(migration::build_migration_conditions)
-            .unwrap_or_default()
+        status.map(migration::build_migration_conditions).unwrap_or_default()
     }
 
     pub(super) fn build_exposure_status(&self) -> Option<ExposureStatus> {
         self.topic.filter(|_| self.has_member_to_member_rule())?;
         let running = self.pods.iter().filter(|pod| pod.is_active());
         exposure::build_status(
-            running.map(|pod| {
-                (
-                    &pod.identity,
-                    self.pod_state(pod).and_then(|state| state.report),
-                )
-            }),
-            self.member
-                .status
-                .as_ref()
-                .and_then(|status| status.exposure.as_ref()),
+            running.map(|pod| (&pod.identity, self.pod_state(pod).and_then(|state| state.report))),
+            self.member.status.as_ref().and_then(|status| status.exposure.as_ref()),
             &self.view.now.time(),
         )
     }

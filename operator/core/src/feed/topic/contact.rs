@@ -18,10 +18,7 @@ pub(super) struct Contact {
 
 impl Contact {
     pub(super) fn new(now: Instant) -> Self {
-        Self {
-            first: now,
-            last: now,
-        }
+        Self { first: now, last: now }
     }
 
     pub(super) fn record_ack(&mut self, now: Instant) {
@@ -33,9 +30,6 @@ impl Contact {
 
     /// Returns the part of a stream's contact that applies to a pod that joined it at `joined_at`.
     pub(super) fn since(self, joined_at: Instant) -> Self {
-        Self {
-            first: self.first.max(joined_at),
-            last: self.last.max(joined_at),
-        }
+        Self { first: self.first.max(joined_at), last: self.last.max(joined_at) }
     }
 }

@@ -52,17 +52,10 @@ impl MembershipTopic {
         cluster: &ClusterState,
         now: Instant,
     ) -> BTreeSet<String> {
-        let (mut old, mut joins, mut removed) = (
-            std::mem::take(&mut self.namespaces),
-            PendingJoins::new(),
-            BTreeSet::new(),
-        );
+        let (mut old, mut joins, mut removed) =
+            (std::mem::take(&mut self.namespaces), PendingJoins::new(), BTreeSet::new());
         for ((id, uid), join) in std::mem::take(&mut self.joins) {
-            if let Some(roster) = self
-                .pods
-                .get(&uid)
-                .and_then(|it| old.get_mut(&it.namespace))
-            {
+            if let Some(roster) = self.pods.get(&uid).and_then(|it| old.get_mut(&it.namespace)) {
                 roster.revision = None;
             }
             joins.entry(uid).or_default().push((id, join));
@@ -80,18 +73,13 @@ impl MembershipTopic {
             self.namespaces.insert(name.clone(), roster);
         }
         for (uid, waiting) in joins {
-            self.joins.extend(
-                waiting
-                    .into_iter()
-                    .map(|(id, join)| ((id, uid.clone()), join)),
-            );
+            self.joins.extend(waiting.into_iter().map(|(id, join)| ((id, uid.clone()), join)));
         }
         removed.extend(old.into_values().flat_map(|it| it.uids));
         for uid in &removed {
             if let Some(entry) = self.pods.remove(uid) {
                 for address in &entry.addresses {
-                    self.former_members
-                        .insert(*address, entry.to_former_member(uid, now));
+                    self.former_members.insert(*address, entry.to_former_member(uid, now));
                 }
                 // The pod may be back before its agent has stopped the member, which joins only once.
                 if let Some(id) = entry.stream {
@@ -117,19 +105,14 @@ impl MembershipTopic {
             &mut self.encrypting_namespaces,
             encrypting.map(|(name, _)| name.clone()).collect(),
         );
-        let begun = self
-            .encrypting_namespaces
-            .difference(&before)
-            .map(String::as_str);
+        let begun = self.encrypting_namespaces.difference(&before).map(String::as_str);
         let newly_blocked = self.former_members.insert_earlier_pods(
             &migrating.chain(begun).collect(),
             &cluster.vacant_addresses,
             &cluster.outsiders,
         );
         // Announce the step again, so that its migration waits until the members have the block.
-        let rosters = newly_blocked
-            .into_iter()
-            .filter_map(|name| self.namespaces.get(name));
+        let rosters = newly_blocked.into_iter().filter_map(|name| self.namespaces.get(name));
         let uids = rosters.flat_map(|roster| &roster.uids);
         self.changed.extend(uids.map(|uid| (uid.clone(), false)));
         removed
@@ -145,13 +128,8 @@ impl MembershipTopic {
     ) {
         let pod = &*admitted.workload;
         let is_released = (is_namespace_released || admitted.is_let_go) && pod.kind != Kind::Host;
-        let memberships = admitted
-            .groups
-            .iter()
-            .filter(|(group, _)| *group == self.group);
-        let step = memberships
-            .map(|(_, step)| MigrationStep::Bidirectional.min(*step))
-            .max();
+        let memberships = admitted.groups.iter().filter(|(group, _)| *group == self.group);
+        let step = memberships.map(|(_, step)| MigrationStep::Bidirectional.min(*step)).max();
         // A pod that encrypts stays, also if the group's status has not recorded it yet.
         let stays = self.pods.get(&pod.uid).is_some_and(|known| {
             known.step > MigrationStep::InboundOnly
@@ -161,16 +139,13 @@ impl MembershipTopic {
         if step.is_none() && !stays && !admitted.withdrawn_groups.contains(&self.group) {
             return;
         }
-        let entry = self
-            .pods
-            .entry(pod.uid.clone())
-            .or_insert_with(|| MemberPodEntry {
-                namespace: pod.namespace.clone(),
-                name: pod.name.clone(),
-                is_host: pod.kind == Kind::Host,
-                contact: Some(Contact::new(now)),
-                ..MemberPodEntry::default()
-            });
+        let entry = self.pods.entry(pod.uid.clone()).or_insert_with(|| MemberPodEntry {
+            namespace: pod.namespace.clone(),
+            name: pod.name.clone(),
+            is_host: pod.kind == Kind::Host,
+            contact: Some(Contact::new(now)),
+            ..MemberPodEntry::default()
+        });
         for (id, join) in joins.remove(&pod.uid).unwrap_or_default() {
             if matches!(self.streams.get(&id), Some(Subscriber::Agent { node }) if Some(node) != pod.node.as_ref())
             {
@@ -186,10 +161,7 @@ impl MembershipTopic {
                     .insert(pod.uid.clone(), PendingAddressAck { due, behind: None });
             }
         }
-        let claimed = entry
-            .agent_addresses
-            .iter()
-            .filter(|it| !pod.addresses.contains(it));
+        let claimed = entry.agent_addresses.iter().filter(|it| !pod.addresses.contains(it));
         let mut addresses: Vec<IpAddr> = pod.addresses.iter().chain(claimed).copied().collect();
         // Without a GroupMember and without encryption, nothing tells the pod from an outsider.
         let is_outsider = step.is_none()
@@ -198,8 +170,7 @@ impl MembershipTopic {
         addresses.retain(|_| !is_outsider);
         let has_new_address = addresses.iter().any(|it| !entry.addresses.contains(it));
         for address in entry.addresses.iter().filter(|it| !addresses.contains(it)) {
-            self.former_members
-                .insert(*address, entry.to_former_member(&pod.uid, now));
+            self.former_members.insert(*address, entry.to_former_member(&pod.uid, now));
         }
         if has_new_address {
             entry.claimed_at = Some(now);
@@ -220,17 +191,11 @@ impl MembershipTopic {
         }
         roster.uids.insert(pod.uid.clone());
         roster.addresses.extend(&addresses);
-        roster
-            .host_ports
-            .extend(admitted.host_ports.iter().filter(|_| !is_outsider).cloned());
-        roster
-            .host_networks
-            .extend(pod.networks.iter().filter_map(|network| {
-                let own = addresses
-                    .iter()
-                    .find(|it| it.is_ipv4() == network.addr().is_ipv4());
-                Some((step, *network, *own?))
-            }));
+        roster.host_ports.extend(admitted.host_ports.iter().filter(|_| !is_outsider).cloned());
+        roster.host_networks.extend(pod.networks.iter().filter_map(|network| {
+            let own = addresses.iter().find(|it| it.is_ipv4() == network.addr().is_ipv4());
+            Some((step, *network, *own?))
+        }));
         roster.has_migrating_pods |= step < MigrationStep::Bidirectional;
         (entry.addresses, entry.step, entry.is_terminating) = (addresses, step, pod.is_terminating);
     }
@@ -249,23 +214,16 @@ impl MembershipTopic {
     pub(super) fn list_host_networks(&self) -> BTreeMap<IpNet, IpAddr> {
         let by_step =
             BTreeSet::from_iter(self.namespaces.values().flat_map(|it| &it.host_networks));
-        by_step
-            .into_iter()
-            .map(|(_, network, host)| (*network, *host))
-            .collect()
+        by_step.into_iter().map(|(_, network, host)| (*network, *host)).collect()
     }
 
     /// Returns the migration step of each pod that is still moving from plaintext to encryption,
     /// keyed by pod address. If two pods share an address, the more advanced step is used.
     pub(super) fn migration_steps_by_address(&self) -> BTreeMap<IpAddr, MigrationStep> {
-        let all = || {
-            self.pods
-                .values()
-                .flat_map(|pod| pod.addresses.iter().map(|it| (*it, pod.step)))
-        };
-        let mut steps: BTreeMap<_, _> = all()
-            .filter(|(_, step)| *step < MigrationStep::Bidirectional)
-            .collect();
+        let all =
+            || self.pods.values().flat_map(|pod| pod.addresses.iter().map(|it| (*it, pod.step)));
+        let mut steps: BTreeMap<_, _> =
+            all().filter(|(_, step)| *step < MigrationStep::Bidirectional).collect();
         for (address, step) in all() {
             steps.entry(address).and_modify(|it| *it = step.max(*it));
         }

@@ -48,10 +48,7 @@ impl MembershipTopic {
     /// policy has changed.
     pub fn enable_pair_keys(&mut self) {
         let since = self.publisher.last_sequence() + 1;
-        self.keys.get_or_insert_with(|| Keys {
-            since,
-            ..Keys::default()
-        });
+        self.keys.get_or_insert_with(|| Keys { since, ..Keys::default() });
     }
 
     pub(super) fn add_keys(&mut self, items: &mut FeedState) {
@@ -63,8 +60,7 @@ impl MembershipTopic {
                 && keys.latest.get(uid) != Some(&key)
                 && keys.latest.insert(uid.clone(), key).is_some()
             {
-                keys.unreported
-                    .push((name_member(claim), KeyWarning::Replaced));
+                keys.unreported.push((name_member(claim), KeyWarning::Replaced));
             }
             let addresses = entry.addresses.iter().copied().map(IpNet::from);
             for network in addresses.chain(entry.networks.iter().copied()) {
@@ -72,10 +68,8 @@ impl MembershipTopic {
             }
         }
         let published = self.publisher.published_state();
-        let (owners, was_refused) = (
-            std::mem::take(&mut keys.owners),
-            std::mem::take(&mut keys.refused),
-        );
+        let (owners, was_refused) =
+            (std::mem::take(&mut keys.owners), std::mem::take(&mut keys.refused));
         for (network, all) in claims {
             // An administrator has declared the addresses of hosts.
             let is_for_hosts = items.hosts.keys().any(|it| it.contains(&network));
@@ -105,10 +99,7 @@ impl MembershipTopic {
 
     /// Returns each warning once.
     pub fn take_key_warnings(&mut self) -> Vec<(PodName, KeyWarning)> {
-        self.keys
-            .iter_mut()
-            .flat_map(|it| it.unreported.drain(..))
-            .collect()
+        self.keys.iter_mut().flat_map(|it| it.unreported.drain(..)).collect()
     }
 
     /// Names the members that have published no key, or have not received those of the others.
@@ -132,11 +123,7 @@ impl MembershipTopic {
 }
 
 fn name_member((uid, entry): Claim<'_>) -> PodName {
-    PodName {
-        namespace: entry.namespace.clone(),
-        name: entry.name.clone(),
-        uid: uid.clone(),
-    }
+    PodName { namespace: entry.namespace.clone(), name: entry.name.clone(), uid: uid.clone() }
 }
 
 fn may_replace(new: &MemberPodEntry, old: &MemberPodEntry) -> bool {
@@ -148,17 +135,11 @@ fn may_replace(new: &MemberPodEntry, old: &MemberPodEntry) -> bool {
 
 /// Returns `None` if the claims conflict and none of them is known to be the first.
 fn choose_owner<'a>(claims: &[Claim<'a>], current: Option<&Owner>) -> Option<Claim<'a>> {
-    let current = claims
-        .iter()
-        .find(|(uid, _)| Some(&fingerprint::owner(uid)) == current);
-    let undisputed = claims
-        .first()
-        .filter(|(_, first)| claims.iter().all(|(_, it)| may_replace(it, first)));
+    let current = claims.iter().find(|(uid, _)| Some(&fingerprint::owner(uid)) == current);
+    let undisputed =
+        claims.first().filter(|(_, first)| claims.iter().all(|(_, it)| may_replace(it, first)));
     let (_, holder) = current.or(undisputed)?;
-    let allowed = claims
-        .iter()
-        .copied()
-        .filter(|(_, it)| may_replace(it, holder));
+    let allowed = claims.iter().copied().filter(|(_, it)| may_replace(it, holder));
     // A pod that has lost its sandbox can stay listed with its old address.
     allowed.max_by_key(|(uid, it)| (it.stream.is_some(), !it.is_terminating, it.claimed_at, *uid))
 }

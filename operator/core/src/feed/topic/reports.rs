@@ -71,10 +71,7 @@ impl MembershipTopic {
             entry.has_probed |= report.probe_rounds > 0;
         }
         let reports = self.reports.entry(id).or_default();
-        if reports
-            .get(&uid)
-            .is_none_or(|(old, _)| !old.has_same_flows(&report))
-        {
+        if reports.get(&uid).is_none_or(|(old, _)| !old.has_same_flows(&report)) {
             self.new_flows.insert(uid.clone());
         }
         reports.insert(uid, (report, now));
@@ -88,10 +85,8 @@ impl MembershipTopic {
 
     /// Returns the state of a member pod, or `None` if the pod is unknown or has no address.
     pub fn pod_state(&self, uid: &str, now: Instant) -> Option<PodState<'_>> {
-        let (uid, entry) = self
-            .pods
-            .get_key_value(uid)
-            .filter(|(_, it)| !it.addresses.is_empty())?;
+        let (uid, entry) =
+            self.pods.get_key_value(uid).filter(|(_, it)| !it.addresses.is_empty())?;
         let report = entry.stream.and_then(|id| self.reports.get(&id)?.get(uid));
         let contact = entry.last_contact(&self.contacts)?;
         Some(PodState {

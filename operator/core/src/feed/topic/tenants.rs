@@ -56,40 +56,25 @@ impl MembershipTopic {
                 encrypting.extend((pod.step > InboundOnly).then_some(name));
                 if locked.contains(name) && pod.step < Bidirectional {
                     let addresses = pod.addresses.iter();
-                    items
-                        .must_encrypt
-                        .extend(addresses.map(|it| (*it, name.clone())));
+                    items.must_encrypt.extend(addresses.map(|it| (*it, name.clone())));
                 } else if pod.step == InboundOnly {
                     found.sent.insert(name.clone());
                 }
             }
         }
-        for (name, namespace) in cluster
-            .namespaces
-            .iter()
-            .filter(|it| !locked.contains(it.0))
-        {
+        for (name, namespace) in cluster.namespaces.iter().filter(|it| !locked.contains(it.0)) {
             for (_, held) in namespace.held_back.iter().filter(|it| it.0 == self.group) {
                 for (viewer, peer) in [(name, &held.namespace), (&held.namespace, name)] {
                     let steps = items.held_back.entry(viewer.clone()).or_default();
-                    for address in self
-                        .namespaces
-                        .get(peer)
-                        .iter()
-                        .flat_map(|it| &it.addresses)
-                    {
+                    for address in self.namespaces.get(peer).iter().flat_map(|it| &it.addresses) {
                         let step = steps.entry(*address).or_insert(held.step);
                         *step = held.step.min(*step);
                     }
-                    found
-                        .sent
-                        .extend((held.step == InboundOnly).then(|| peer.clone()));
+                    found.sent.extend((held.step == InboundOnly).then(|| peer.clone()));
                 }
             }
         }
-        found
-            .sent
-            .retain(|name| encrypting.iter().any(|it| *it != name));
+        found.sent.retain(|name| encrypting.iter().any(|it| *it != name));
         found.dropped = items.must_encrypt.values().cloned().collect();
         self.tenants.unencrypted = found;
     }
@@ -107,15 +92,8 @@ impl MembershipTopic {
             locked.contains(&it.namespace)
                 || (it.has_opted_out() && participants.contains(&it.namespace))
         }) {
-            for address in owner
-                .addresses
-                .iter()
-                .filter(|it| !items.members.contains(it))
-            {
-                if outsiders
-                    .get(address)
-                    .is_none_or(|it| it.started_at < owner.started_at)
-                {
+            for address in owner.addresses.iter().filter(|it| !items.members.contains(it)) {
+                if outsiders.get(address).is_none_or(|it| it.started_at < owner.started_at) {
                     outsiders.insert(*address, Arc::clone(owner));
                 }
             }
@@ -123,10 +101,7 @@ impl MembershipTopic {
         // A stale Pod object must not block the pod that has its address now.
         for owner in cluster.outsiders.iter().take_while(|_| !locked.is_empty()) {
             for address in &owner.addresses {
-                if outsiders
-                    .get(address)
-                    .is_some_and(|it| it.started_at < owner.started_at)
-                {
+                if outsiders.get(address).is_some_and(|it| it.started_at < owner.started_at) {
                     outsiders.remove(address);
                 }
             }
@@ -186,14 +161,10 @@ impl MembershipTopic {
             }
         }
         found.sent.extend(self.find_namespaces(&migrating));
-        found
-            .sent
-            .retain(|it| it != namespace && tenants.unencrypted.sent.contains(it));
+        found.sent.retain(|it| it != namespace && tenants.unencrypted.sent.contains(it));
         let senders = reports.iter().flat_map(|it| &it.plaintext_senders);
         found.dropped = self.find_namespaces(&senders.copied().collect());
-        found
-            .dropped
-            .extend(tenants.unencrypted.dropped.iter().cloned());
+        found.dropped.extend(tenants.unencrypted.dropped.iter().cloned());
         found.dropped.remove(namespace);
         found
     }

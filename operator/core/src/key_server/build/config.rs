@@ -34,10 +34,7 @@ pub(super) const SEALING_KEY_DIRECTORY: &str = "/run/getvpn/sealing";
 pub(super) fn build_config_map(inputs: &KeyServerInputs) -> ConfigMap {
     ConfigMap {
         metadata: meta::build_object_meta(inputs, names::key_server_set_name(&inputs.group)),
-        data: Some(BTreeMap::from([(
-            CONFIG_FILE_NAME.to_owned(),
-            render_yaml(inputs),
-        )])),
+        data: Some(BTreeMap::from([(CONFIG_FILE_NAME.to_owned(), render_yaml(inputs))])),
         ..ConfigMap::default()
     }
 }
@@ -93,10 +90,7 @@ fn build_config(inputs: &KeyServerInputs) -> KeyServerConfig {
         },
         cooperative: CooperativeConfig {
             listen: wildcard_address(RAFT_PORT),
-            domain: Some(names::key_server_dns_domain(
-                &inputs.group,
-                &inputs.namespace,
-            )),
+            domain: Some(names::key_server_dns_domain(&inputs.group, &inputs.namespace)),
             tls: PeerTls {
                 certificate_file: certificate_file.clone(),
                 key_file: key_file.clone(),
@@ -109,11 +103,7 @@ fn build_config(inputs: &KeyServerInputs) -> KeyServerConfig {
             address: None,
             readers: vec![READERS.to_owned()],
             administrators: Vec::new(),
-            tls: AdminTls {
-                certificate_file,
-                key_file,
-                client_trust_file: trust,
-            },
+            tls: AdminTls { certificate_file, key_file, client_trust_file: trust },
         },
         metrics: Some(MetricsConfig {
             listen: wildcard_address(METRICS_PORT),

@@ -39,10 +39,7 @@ pub(super) fn build(inputs: &KeyServerInputs) -> Container {
         security_context: Some(SecurityContext {
             allow_privilege_escalation: Some(false),
             read_only_root_filesystem: Some(true),
-            capabilities: Some(Capabilities {
-                drop: Some(vec!["ALL".to_owned()]),
-                add: None,
-            }),
+            capabilities: Some(Capabilities { drop: Some(vec!["ALL".to_owned()]), add: None }),
             ..SecurityContext::default()
         }),
         // Allow one minute to open the volume and load the stored state.
@@ -61,9 +58,7 @@ fn build_env_vars(inputs: &KeyServerInputs) -> Vec<EnvVar> {
     ];
     if let Some(collector) = &inputs.traces {
         let pod = format!("$({SERVER_NAME_ENV_VAR})");
-        let trace_variables = collector
-            .build_otel_env_vars(&inputs.namespace, &pod)
-            .into_iter();
+        let trace_variables = collector.build_otel_env_vars(&inputs.namespace, &pod).into_iter();
         variables.extend(trace_variables.map(|(name, value)| EnvVar {
             name: name.to_owned(),
             value: Some(value),

@@ -17,10 +17,7 @@ use crate::pods::network_policies::transport::{build_label_selector, build_polic
 /// key servers working in a namespace that denies all egress.
 pub(super) fn build(inputs: &KeyServerInputs) -> NetworkPolicy {
     let rule = |ports: Vec<NetworkPolicyPort>, from: Option<Vec<NetworkPolicyPeer>>| {
-        NetworkPolicyIngressRule {
-            ports: Some(ports),
-            from,
-        }
+        NetworkPolicyIngressRule { ports: Some(ports), from }
     };
     let key_servers = NetworkPolicyPeer {
         pod_selector: Some(meta::key_server_pod_selector(inputs)),
@@ -53,19 +50,10 @@ pub(super) fn build(inputs: &KeyServerInputs) -> NetworkPolicy {
             policy_types: Some(vec!["Ingress".to_owned(), "Egress".to_owned()]),
             ingress: Some(vec![
                 rule(open, None),
-                rule(
-                    vec![build_policy_port("TCP", RAFT_PORT)],
-                    Some(vec![key_servers]),
-                ),
-                rule(
-                    vec![build_policy_port("TCP", ADMIN_PORT)],
-                    Some(vec![operator]),
-                ),
+                rule(vec![build_policy_port("TCP", RAFT_PORT)], Some(vec![key_servers])),
+                rule(vec![build_policy_port("TCP", ADMIN_PORT)], Some(vec![operator])),
             ]),
-            egress: Some(vec![NetworkPolicyEgressRule {
-                ports: Some(outbound),
-                to: None,
-            }]),
+            egress: Some(vec![NetworkPolicyEgressRule { ports: Some(outbound), to: None }]),
         }),
     }
 }

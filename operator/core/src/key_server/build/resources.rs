@@ -12,11 +12,7 @@ use crate::objects::labels::from_pairs;
 /// CPU and memory so that the scheduler accounts for the pod.
 pub(super) fn build_resource_requirements(configured: &Resources) -> ResourceRequirements {
     let defaults = from_pairs(&[("cpu", "50m"), ("memory", "64Mi")]);
-    let requests = if configured.is_empty() {
-        &defaults
-    } else {
-        &configured.requests
-    };
+    let requests = if configured.is_empty() { &defaults } else { &configured.requests };
     ResourceRequirements {
         requests: to_quantity_map(requests),
         limits: to_quantity_map(&configured.limits),

@@ -51,12 +51,7 @@ pub fn build_ike_secret(
     if let Some(keys) = pre_shared_keys {
         entries.insert(PRE_SHARED_KEYS_FILE, keys);
     }
-    build_secret(
-        inputs,
-        names::ike_secret_name(&inputs.group),
-        "Opaque",
-        entries,
-    )
+    build_secret(inputs, names::ike_secret_name(&inputs.group), "Opaque", entries)
 }
 
 /// Builds the Secret for the hex-encoded sealing key, which encrypts key server state at rest.

@@ -77,10 +77,7 @@ pub fn with_existing_volume_claim_templates(
     mut stateful_set: StatefulSet,
     existing: &StatefulSet,
 ) -> StatefulSet {
-    let claims = existing
-        .spec
-        .as_ref()
-        .and_then(|spec| spec.volume_claim_templates.clone());
+    let claims = existing.spec.as_ref().and_then(|spec| spec.volume_claim_templates.clone());
     if let (Some(spec), Some(claims)) = (&mut stateful_set.spec, claims) {
         spec.volume_claim_templates = Some(claims);
     }
@@ -143,10 +140,7 @@ fn build_pod_template(inputs: &KeyServerInputs) -> PodTemplateSpec {
     pod_labels.extend(labels::for_group(&inputs.group));
     pod_labels.extend(labels::for_key_server_pods(&inputs.group));
     let mut annotations = key_servers.pod_metadata.annotations.clone();
-    annotations.insert(
-        labels::TEMPLATE_HASH_ANNOTATION.to_owned(),
-        template_hash(inputs),
-    );
+    annotations.insert(labels::TEMPLATE_HASH_ANNOTATION.to_owned(), template_hash(inputs));
     if key_servers.storage.is_empty_dir() {
         // Cluster Autoscaler would otherwise never remove a key server's node.
         annotations.insert(

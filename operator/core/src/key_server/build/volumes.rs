@@ -99,11 +99,7 @@ fn build_secret_volume(name: &str, secret: String) -> Volume {
 /// CAs and the user's CAs.
 fn build_ike_volume_sources(inputs: &KeyServerInputs) -> Vec<VolumeProjection> {
     let projection = |name: String, items: Option<Vec<KeyToPath>>| VolumeProjection {
-        secret: Some(SecretProjection {
-            name,
-            items,
-            optional: None,
-        }),
+        secret: Some(SecretProjection { name, items, optional: None }),
         ..VolumeProjection::default()
     };
     let item = |key: &str, path: &str| KeyToPath {

@@ -104,9 +104,7 @@ fn build_ready_condition(
     }
     if inputs.host.is_none() && inputs.group.spec.external_key_servers.is_some() {
         let message = "members register with key servers that the operator does not watch";
-        let parts = [message.to_owned()]
-            .into_iter()
-            .chain(collect_group_warnings(inputs.group, 0));
+        let parts = [message.to_owned()].into_iter().chain(collect_group_warnings(inputs.group, 0));
         return ConditionUpdate::new(
             CONDITION_READY,
             true,
@@ -135,10 +133,8 @@ fn build_policy_accepted_condition(inputs: &GroupStatusInputs<'_>) -> ConditionU
         );
     }
     if let Some(first) = inputs.rejections.first() {
-        let message = format!(
-            "the policy omits rejected objects: {}",
-            format_rejections(inputs.rejections)
-        );
+        let message =
+            format!("the policy omits rejected objects: {}", format_rejections(inputs.rejections));
         return ConditionUpdate::new(
             CONDITION_POLICY_ACCEPTED,
             false,
@@ -150,10 +146,7 @@ fn build_policy_accepted_condition(inputs: &GroupStatusInputs<'_>) -> ConditionU
     let object_warnings = warnings.map(|(object, message)| format!("`{object}`: {message}"));
     let message = inputs.policy.as_ref().map_or_else(String::new, |policy| {
         let words = std::iter::once(format!("revision {}", policy.revision))
-            .chain(collect_group_warnings(
-                inputs.group,
-                inputs.members.expected,
-            ))
+            .chain(collect_group_warnings(inputs.group, inputs.members.expected))
             .chain(object_warnings);
         join(words, "; ")
     });
@@ -173,22 +166,11 @@ fn format_rejections(rejections: &[Rejection]) -> String {
     const MAX_LISTED_REJECTIONS: usize = 3;
     let describe = |rejection: &Rejection| match rejection.kind {
         "GetVpnGroup" => rejection.format_field_and_message(),
-        _ => format!(
-            "`{}`: {}",
-            rejection.name,
-            rejection.format_field_and_message()
-        ),
+        _ => format!("`{}`: {}", rejection.name, rejection.format_field_and_message()),
     };
     let more = rejections.len().saturating_sub(MAX_LISTED_REJECTIONS);
     let more = (more > 0).then(|| format!("and {more} more"));
-    join(
-        rejections
-            .iter()
-            .take(MAX_LISTED_REJECTIONS)
-            .map(describe)
-            .chain(more),
-        "; ",
-    )
+    join(rejections.iter().take(MAX_LISTED_REJECTIONS).map(describe).chain(more), "; ")
 }
 
 /// Builds the `MembersAhead` condition if a member runs a newer software version than a key server.
@@ -197,10 +179,8 @@ fn build_version_skew_condition(inputs: &GroupStatusInputs<'_>) -> Option<Condit
     let members = inputs.members.versions.iter();
     let members = members.map(|(name, version)| ReportedVersion { name, version });
     let servers = inputs.host.as_ref()?.observed.servers.values();
-    let servers = servers.map(|server| ReportedVersion {
-        name: &server.name,
-        version: &server.version,
-    });
+    let servers =
+        servers.map(|server| ReportedVersion { name: &server.name, version: &server.version });
     describe_newer_members(members, servers).map(|message| {
         ConditionUpdate::new(
             CONDITION_MEMBERS_NEWER_THAN_KEY_SERVERS,
@@ -240,12 +220,7 @@ fn build_security_reduced_condition(inputs: &GroupStatusInputs<'_>) -> Option<Co
 
 fn build_stalled_condition(inputs: &GroupStatusInputs<'_>) -> Option<ConditionUpdate> {
     let stalled = |reason, message: String| {
-        Some(ConditionUpdate::new(
-            CONDITION_STALLED,
-            true,
-            reason,
-            message,
-        ))
+        Some(ConditionUpdate::new(CONDITION_STALLED, true, reason, message))
     };
     if let Some(failure) = &inputs.failure {
         return stalled(failure.reason, failure.message.clone());
@@ -253,10 +228,7 @@ fn build_stalled_condition(inputs: &GroupStatusInputs<'_>) -> Option<ConditionUp
     if let Some(message) = &inputs.policy_rejection {
         return stalled("PolicyRejected", message.clone());
     }
-    let reference = inputs
-        .group_rejections
-        .iter()
-        .find(|it| it.is_invalid_reference())?;
+    let reference = inputs.group_rejections.iter().find(|it| it.is_invalid_reference())?;
     stalled("InvalidReference", reference.format_field_and_message())
 }
 
@@ -268,12 +240,7 @@ fn build_reconciling_condition(
         return None;
     }
     let in_progress = |message: String| {
-        Some(ConditionUpdate::new(
-            CONDITION_RECONCILING,
-            true,
-            REASON_PROVISIONING,
-            message,
-        ))
+        Some(ConditionUpdate::new(CONDITION_RECONCILING, true, REASON_PROVISIONING, message))
     };
     if let Some(message) = &inputs.transient_error {
         return in_progress(message.clone());

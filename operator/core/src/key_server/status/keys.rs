@@ -36,10 +36,8 @@ pub(super) fn build_signing_key_ready_condition(inputs: &GroupStatusInputs<'_>) 
     if let Some(key) = view.and_then(|view| view.signing_key.as_ref()) {
         let mut message = format!("{}, {}", key.algorithm, key.fingerprint);
         if let Some(next) = view.and_then(|view| view.next_signing_key.as_ref()) {
-            message += &format!(
-                "; {} becomes active once every member has received it",
-                next.fingerprint
-            );
+            message +=
+                &format!("; {} becomes active once every member has received it", next.fingerprint);
         }
         return ConditionUpdate::new(CONDITION_SIGNING_KEY_READY, true, "Synchronized", message);
     }
@@ -96,16 +94,10 @@ pub(super) fn build_keys_current_condition(inputs: &GroupStatusInputs<'_>) -> Co
         return condition(ConditionStatus::True, "SenderSpaceLow", message);
     }
     match &view.last_rekey {
-        Some(last) if !last.complete => condition(
-            ConditionStatus::True,
-            "RekeyInProgress",
-            "a rekey is in progress",
-        ),
-        Some(last)
-            if last
-                .acknowledged
-                .is_some_and(|acked| acked < last.addressed) =>
-        {
+        Some(last) if !last.complete => {
+            condition(ConditionStatus::True, "RekeyInProgress", "a rekey is in progress")
+        }
+        Some(last) if last.acknowledged.is_some_and(|acked| acked < last.addressed) => {
             let message = "not every member acknowledged the last rekey; members that missed it will re-register before their keys expire";
             condition(ConditionStatus::True, "AcknowledgementsMissing", message)
         }

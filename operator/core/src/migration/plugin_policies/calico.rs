@@ -9,10 +9,7 @@ type Verdict = Option<bool>;
 
 /// Returns false only if `selector` is valid and certainly does not match.
 pub(super) fn may_match<'a>(selector: &str, lookup: &dyn Fn(&str) -> Label<'a>) -> bool {
-    let mut parser = Parser {
-        rest: selector,
-        lookup,
-    };
+    let mut parser = Parser { rest: selector, lookup };
     parser.any_of(0) != Some(Some(false)) || !parser.rest.trim().is_empty()
 }
 
@@ -74,11 +71,7 @@ impl<'s> Parser<'s, '_> {
             return Some(verdict.map(|it| it != is_negated));
         };
         let text = self.string()?;
-        Some(
-            label
-                .satisfies(|it| test(it, text))
-                .map(|it| it != is_negated),
-        )
+        Some(label.satisfies(|it| test(it, text)).map(|it| it != is_negated))
     }
 
     fn set(&mut self) -> Option<Vec<&'s str>> {

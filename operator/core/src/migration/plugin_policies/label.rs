@@ -12,9 +12,7 @@ pub(super) enum Label<'a> {
 
 impl<'a> Label<'a> {
     pub(super) fn find(labels: Option<&'a Labels>, key: &str) -> Self {
-        labels.map_or(Self::Unknown, |it| {
-            it.get(key).map_or(Self::Absent, |it| Self::Value(it))
-        })
+        labels.map_or(Self::Unknown, |it| it.get(key).map_or(Self::Absent, |it| Self::Value(it)))
     }
 
     /// Returns whether the label exists and passes `test`, or `None` if that is unknown.

@@ -42,10 +42,7 @@ pub(super) fn parse_annotations(policy: &Value) -> Option<(String, BTreeSet<Stri
     let metadata = Some(&policy["metadata"]).filter(|metadata| metadata["namespace"].is_null())?;
     let annotation = |name: &str| metadata["annotations"][name].as_str();
     let namespaces = annotation(NAMESPACES_ANNOTATION)?.split(',');
-    Some((
-        annotation(GROUP_ANNOTATION)?.to_owned(),
-        namespaces.map(str::to_owned).collect(),
-    ))
+    Some((annotation(GROUP_ANNOTATION)?.to_owned(), namespaces.map(str::to_owned).collect()))
 }
 
 #[derive(Clone, Debug, PartialEq)]
@@ -110,23 +107,15 @@ impl Opening {
         let pods = Vec::from_iter(subjects.iter().cloned().map(Peer::Pods));
         let networks = IpNet::aggregate(&hosts.into_iter().flat_map(host::networks).collect());
         // The opening must be in place before a link starts, so this includes those that wait.
-        let linked = link::list(group)
-            .iter()
-            .flat_map(|link| link::scope(link).remote);
+        let linked = link::list(group).iter().flat_map(|link| link::scope(link).remote);
         let linked = Vec::from_iter(linked.map(Peer::Network));
-        let members = [
-            pods.clone(),
-            networks.into_iter().map(Peer::Network).collect(),
-            linked.clone(),
-        ]
-        .concat();
+        let members =
+            [pods.clone(), networks.into_iter().map(Peer::Network).collect(), linked.clone()]
+                .concat();
 
         let mut add_subject = |name: &str, namespace: &str, labels| {
-            let pods = Pods {
-                name: name.to_owned(),
-                namespaces: [namespace.to_owned()].into(),
-                labels,
-            };
+            let pods =
+                Pods { name: name.to_owned(), namespaces: [namespace.to_owned()].into(), labels };
             subjects.push(pods.clone());
             [Peer::Pods(pods)]
         };
@@ -139,9 +128,7 @@ impl Opening {
                 .flat_map(|spec| [spec.service.port, spec.service.nat_traversal_port])
                 .filter_map(|port| u16::try_from(port).ok()),
         );
-        let served = link::list(group)
-            .iter()
-            .filter(|link| link::runs_key_servers(link));
+        let served = link::list(group).iter().filter(|link| link::runs_key_servers(link));
         let link_servers = Vec::from_iter(served.map(link::group_name).flat_map(|name| {
             add_subject(&name, key.namespace, labels::for_key_server_pods(&name))
         }));
@@ -174,12 +161,7 @@ impl Opening {
                 }));
             }
         }
-        Self {
-            group: key.to_string(),
-            namespaces,
-            subjects,
-            allowances,
-        }
+        Self { group: key.to_string(), namespaces, subjects, allowances }
     }
 
     /// Returns the manifests. `served` has the preferred version of each resource.
@@ -275,19 +257,13 @@ fn build_rule(
     kind: &str,
     side: &str,
     peer: &Peer,
-    Allowance {
-        protocol, ports, ..
-    }: &Allowance,
+    Allowance { protocol, ports, .. }: &Allowance,
 ) -> Option<Value> {
     let map_ports =
         |build: &dyn Fn(u16) -> Value| Value::from_iter(ports.iter().copied().map(build));
     Some(match dialect {
         Dialect::Calico => {
-            let end = if side == "from" {
-                "source"
-            } else {
-                "destination"
-            };
+            let end = if side == "from" { "source" } else { "destination" };
             let peer = match peer {
                 Peer::Pods(pods) => select_for_calico(pods),
                 Peer::Network(network) => json!({ "nets": [network] }),

@@ -34,9 +34,7 @@ pub(super) fn has_layer_7_rules(dialect: Option<Dialect>, policy: &Value) -> boo
 pub(super) fn find_only_networks(dialect: Option<Dialect>, policy: &Value) -> Option<Vec<IpNet>> {
     let isolates = |spec: &Value| {
         let denies = |direction| spec["enableDefaultDeny"][direction] != false;
-        DIRECTIONS
-            .iter()
-            .any(|key| !spec[key].is_null() && denies(key.trim_end_matches("Deny")))
+        DIRECTIONS.iter().any(|key| !spec[key].is_null() && denies(key.trim_end_matches("Deny")))
     };
     let find_networks = match dialect? {
         Dialect::Cilium if !specs(policy).any(isolates) => find_cilium_networks,

@@ -165,11 +165,7 @@ impl PluginPolicies {
             self.node_addresses.insert(name, addresses.collect());
         } else if let Some(applied) = dialect.zip(opening::parse_annotations(object)) {
             let (dialect, (group, namespaces)) = applied;
-            self.openings.push(AppliedOpening {
-                dialect,
-                group,
-                namespaces,
-            });
+            self.openings.push(AppliedOpening { dialect, group, namespaces });
         } else {
             self.policies.push(PluginPolicy {
                 resource: list.resource(),

@@ -44,10 +44,7 @@ pub(super) fn parse(dialect: Option<Dialect>, policy: &Value) -> Vec<Subject> {
         }],
         Some(Dialect::Calico) => {
             let text = |key: &str| spec[key].as_str().unwrap_or_default().to_owned();
-            vec![Subject::Calico {
-                pods: text("selector"),
-                namespaces: text("namespaceSelector"),
-            }]
+            vec![Subject::Calico { pods: text("selector"), namespaces: text("namespaceSelector") }]
         }
     }
 }
@@ -71,10 +68,7 @@ impl Target<'_> {
         const SOURCES: [&str; 2] = ["k8s:", "any:"];
         const NAMESPACE_LABELS: [&str; 2] = ["pcns.", "io.cilium.k8s.namespace.labels."];
         const ADDED: [&str; 3] = ["projectcalico.org/", "pcsa.", "io.cilium."];
-        let key = SOURCES
-            .iter()
-            .find_map(|it| key.strip_prefix(it))
-            .unwrap_or(key);
+        let key = SOURCES.iter().find_map(|it| key.strip_prefix(it)).unwrap_or(key);
         if let Some(key) = NAMESPACE_LABELS.iter().find_map(|it| key.strip_prefix(it)) {
             return self.namespace_label(key);
         }

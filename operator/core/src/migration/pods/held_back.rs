@@ -25,9 +25,7 @@ impl MemberMigrationInputs<'_> {
     }
 
     fn describe_cause(&self, problems: &Problems, step: MigrationStep) -> Option<String> {
-        let breakage = self
-            .describe_breakage(problems, step)
-            .filter(|_| step < Bidirectional);
+        let breakage = self.describe_breakage(problems, step).filter(|_| step < Bidirectional);
         let cause = breakage.or_else(|| problems.describe_unconfirmed())?;
         Some(cause.chars().take(MAX_CAUSE_LEN).collect())
     }
@@ -43,19 +41,16 @@ impl MemberMigrationInputs<'_> {
 
     pub(super) fn describe_other_namespaces(&self, findings: &Findings<'_>) -> Option<String> {
         let step = self.status.step;
-        summarize(
-            self.new_namespaces(findings)
-                .filter_map(|(name, problems)| {
-                    // A first probe is still on its way.
-                    let pending = || {
-                        problems
-                            .describe_pending_probes()
-                            .filter(|_| step < Bidirectional && !self.is_rehearsal)
-                    };
-                    let cause = self.describe_cause(problems, step).or_else(pending)?;
-                    Some(format!("namespace `{name}`: {cause}"))
-                }),
-        )
+        summarize(self.new_namespaces(findings).filter_map(|(name, problems)| {
+            // A first probe is still on its way.
+            let pending = || {
+                problems
+                    .describe_pending_probes()
+                    .filter(|_| step < Bidirectional && !self.is_rehearsal)
+            };
+            let cause = self.describe_cause(problems, step).or_else(pending)?;
+            Some(format!("namespace `{name}`: {cause}"))
+        }))
     }
 
     /// Adds the namespaces whose traffic the step of `next` would drop, or does drop.
@@ -108,10 +103,7 @@ impl MemberMigrationInputs<'_> {
                     Some(self.build_entry(name, InboundOptional, None))
                 }
                 InboundOptional if is_quiet_for(spec.hold_seconds.max(FLOW_REPORT_SECONDS)) => None,
-                _ => Some(HeldBackNamespace {
-                    cause,
-                    ..held.clone()
-                }),
+                _ => Some(HeldBackNamespace { cause, ..held.clone() }),
             }
         };
         self.status.held_back.iter().filter_map(follow).collect()
@@ -135,10 +127,7 @@ impl MemberMigrationInputs<'_> {
 pub(super) fn describe(held_back: &[HeldBackNamespace]) -> Option<String> {
     summarize(held_back.iter().map(|it| {
         let cause = it.cause.as_deref().unwrap_or("watching the traffic");
-        format!(
-            "traffic with namespace `{}` is held back at {:?}: {cause}",
-            it.namespace, it.step
-        )
+        format!("traffic with namespace `{}` is held back at {:?}: {cause}", it.namespace, it.step)
     }))
 }
 
@@ -147,9 +136,6 @@ fn summarize(mut messages: impl Iterator<Item = String>) -> Option<String> {
     let text = first.reduce(|all, it| format!("{all}; {it}"))?;
     Some(match messages.count() {
         0 => text,
-        more => format!(
-            "{text}; and {}",
-            counted(more, "more namespace", "more namespaces")
-        ),
+        more => format!("{text}; and {}", counted(more, "more namespace", "more namespaces")),
     })
 }

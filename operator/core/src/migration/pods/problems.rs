@@ -61,10 +61,7 @@ impl Problems {
 
     pub(super) fn describe_failure(&self) -> Option<String> {
         self.describe(PROBES_LOST, |it| {
-            matches!(
-                it,
-                Problem::Reported(MigrationProblem::Unanswered(PROBE_TIMEOUT_SECONDS..))
-            )
+            matches!(it, Problem::Reported(MigrationProblem::Unanswered(PROBE_TIMEOUT_SECONDS..)))
         })
     }
 
@@ -87,9 +84,9 @@ impl MemberMigrationInputs<'_> {
         step: MigrationStep,
     ) -> Option<String> {
         use MigrationProblem::{NotAdopted, Unanswered, Unencrypted};
-        let mut found = vec![problems.describe(PROBES_LOST, |it| {
-            matches!(it, Problem::Reported(Unanswered(2..)))
-        })];
+        let mut found = vec![
+            problems.describe(PROBES_LOST, |it| matches!(it, Problem::Reported(Unanswered(2..)))),
+        ];
         let text = "members drop packets; `kubectl getvpn diagnose` has the remedy";
         found.push(problems.describe(text, |it| *it == Problem::Dropping));
         if step > InboundOnly {
@@ -104,32 +101,24 @@ impl MemberMigrationInputs<'_> {
             found.push(problems.describe(text, |problem| *problem == Problem::CutByLink));
             if self.controller.spec.open_connections == OpenConnections::Wait {
                 let text = "open connections would break; close them, or set `migration.openConnections: Reset` (`protect --reset-connections`)";
-                found.push(problems.describe(text, |it| {
-                    matches!(it, Problem::Reported(NotAdopted { .. }))
-                }));
+                found.push(
+                    problems
+                        .describe(text, |it| matches!(it, Problem::Reported(NotAdopted { .. }))),
+                );
             }
         }
-        found
-            .into_iter()
-            .flatten()
-            .reduce(|all, it| format!("{all}; {it}"))
+        found.into_iter().flatten().reduce(|all, it| format!("{all}; {it}"))
     }
 
     pub(super) fn collect_findings(&self, own: &OwnPods<'_>) -> Findings<'_> {
         let relevant = self.list_relevant_pods(own);
-        let reports = || {
-            relevant
-                .iter()
-                .filter_map(|pod| Some((*pod, pod.report?.0)))
-        };
+        let reports = || relevant.iter().filter_map(|pod| Some((*pod, pod.report?.0)));
         let outdated = reports().filter(|(_, it)| !it.supports_held_back);
         let outdated: BTreeSet<&str> = outdated.map(|(pod, _)| pod.namespace).collect();
         // Holding back applies to whole namespaces, so it would make the other hosts step back.
         let is_host = own.states.iter().any(|it| it.is_host);
         let is_separable = |namespace: &str| {
-            ![namespace, self.namespace()]
-                .iter()
-                .any(|it| outdated.contains(it))
+            ![namespace, self.namespace()].iter().any(|it| outdated.contains(it))
                 && namespace != self.namespace()
                 && !self.is_turning_off()
                 && !is_host
@@ -151,9 +140,8 @@ impl MemberMigrationInputs<'_> {
         for pod in self.list_unconfirmed_pods(own) {
             record(pod.namespace, self.display_name(pod), Problem::Unconfirmed);
         }
-        let by_address: HashMap<&IpAddr, _> = reports()
-            .flat_map(|(pod, _)| pod.addresses.iter().map(move |it| (it, pod)))
-            .collect();
+        let by_address: HashMap<&IpAddr, _> =
+            reports().flat_map(|(pod, _)| pod.addresses.iter().map(move |it| (it, pod))).collect();
         for (pod, report) in reports().filter(|(pod, _)| !pod.is_silent()) {
             let is_own = own.uids.contains(pod.uid);
             // Returns the peer, and the namespace of the pod that is not ours.
@@ -182,11 +170,7 @@ impl MemberMigrationInputs<'_> {
                     _ if is_own => format!("{} with {}", name(), self.display_name(peer)),
                     _ => continue,
                 };
-                record(
-                    namespace,
-                    pods,
-                    Problem::Reported(discount_silence(*problem, peer)),
-                );
+                record(namespace, pods, Problem::Reported(discount_silence(*problem, peer)));
             }
             if is_own && self.status.step == InboundOnly {
                 for (flow, problem) in self.list_link_problems(&name(), report) {
@@ -246,11 +230,9 @@ impl MemberMigrationInputs<'_> {
     /// Lists the GroupMember's pods, and the peers that will encrypt with them after the next step.
     fn list_relevant_pods(&self, own: &OwnPods<'_>) -> Vec<&PodState<'_>> {
         let wave = self.controller.spec.wave(self.namespace());
-        let concurrent = self
-            .members_migrating_to_encryption()
-            .filter(|(_, other, it)| {
-                self.status.step == InboundOnly && *other == wave && it.failure.is_none()
-            });
+        let concurrent = self.members_migrating_to_encryption().filter(|(_, other, it)| {
+            self.status.step == InboundOnly && *other == wave && it.failure.is_none()
+        });
         let concurrent: BTreeSet<&str> = concurrent.map(|(namespace, ..)| namespace).collect();
         let relevant = self.roster.iter().filter(|it| {
             let encrypts = own.uids.contains(it.uid)
@@ -264,20 +246,11 @@ impl MemberMigrationInputs<'_> {
     /// Lists the members that have not acknowledged the update that announced the current step, and
     /// those of held-back namespaces that cannot report.
     fn list_unconfirmed_pods(&self, own: &OwnPods<'_>) -> impl Iterator<Item = &PodState<'_>> {
-        let sequence = own
-            .states
-            .iter()
-            .map(|it| it.step_since)
-            .max()
-            .unwrap_or_default();
+        let sequence = own.states.iter().map(|it| it.step_since).max().unwrap_or_default();
         self.roster.iter().filter(move |pod| {
             // Pods that joined later got the step with their initial state.
             let is_lagging = pod.addresses_since <= sequence && pod.applied < sequence;
-            let is_held_back = self
-                .status
-                .held_back
-                .iter()
-                .any(|it| it.namespace == pod.namespace);
+            let is_held_back = self.status.held_back.iter().any(|it| it.namespace == pod.namespace);
             // Such a pod sends and accepts plaintext, whatever the step of its peer.
             let is_unaffected = pod.step == InboundOnly
                 && pod.namespace != self.namespace()
@@ -323,9 +296,7 @@ fn was_delivered(flow: &Flow, pod: &PodState<'_>, peer: &PodState<'_>) -> bool {
             && pod.addresses.contains(&it.peer)
     };
     flow.direction == FlowDirection::Inbound
-        || peer
-            .report
-            .is_some_and(|(it, _)| it.omitted_flows > 0 || it.flows.iter().any(is_same))
+        || peer.report.is_some_and(|(it, _)| it.omitted_flows > 0 || it.flows.iter().any(is_same))
 }
 
 /// Limits a count of unanswered probes to those sent while `peer` was in contact with the operator.

@@ -37,8 +37,6 @@ impl MemberMigrationInputs<'_> {
     }
 
     pub(super) fn is_on_unready_node(&self, pod: &Workload) -> bool {
-        pod.node
-            .as_ref()
-            .is_some_and(|it| self.unready_nodes.contains(it))
+        pod.node.as_ref().is_some_and(|it| self.unready_nodes.contains(it))
     }
 }

@@ -28,37 +28,20 @@ pub enum MembershipConflict {
     #[error(
         "GroupMembers `{one}` and `{other}` both reference group `{group}`; a pod can join a group only once"
     )]
-    SameGroup {
-        one: String,
-        other: String,
-        group: String,
-    },
+    SameGroup { one: String, other: String, group: String },
     #[error(
         "GroupMembers `{one}` and `{other}` reference groups with the same `groupID` {number}, which must be unique within a pod; make sure that only one of these GroupMembers selects the pod"
     )]
-    SameGroupId {
-        one: String,
-        other: String,
-        number: i32,
-    },
+    SameGroupId { one: String, other: String, number: i32 },
     /// Two GroupMembers disagree on a pod-wide setting.
     #[error(
         "GroupMembers `{one}` and `{other}` differ in `spec.{field}`, which applies to the whole pod; set the same value in both"
     )]
-    SettingMismatch {
-        one: String,
-        other: String,
-        field: &'static str,
-    },
+    SettingMismatch { one: String, other: String, field: &'static str },
     #[error(
         "groups `{one}` and `{other}` have overlapping rules: rule `{one_rule}` overlaps rule `{other_rule}`; a pod can join both groups only if their rules do not overlap"
     )]
-    Overlap {
-        one: String,
-        one_rule: String,
-        other: String,
-        other_rule: String,
-    },
+    Overlap { one: String, one_rule: String, other: String, other_rule: String },
 }
 
 /// Returns the first conflict that prevents `members` from being combined in one pod.
@@ -114,16 +97,13 @@ pub fn find_conflict(
     if groups.len() < 2 {
         return None;
     }
-    let group_rules: Vec<(String, Vec<Rule>)> = groups
-        .iter()
-        .map(|(_, group)| collect_permit_rules(group, catalog))
-        .collect();
+    let group_rules: Vec<(String, Vec<Rule>)> =
+        groups.iter().map(|(_, group)| collect_permit_rules(group, catalog)).collect();
     for (index, (one, rules)) in group_rules.iter().enumerate() {
         for (other, other_rules) in group_rules.iter().skip(index + 1) {
             for rule in rules {
-                if let Some(other_rule) = other_rules
-                    .iter()
-                    .find(|other_rule| rules_overlap(rule, other_rule))
+                if let Some(other_rule) =
+                    other_rules.iter().find(|other_rule| rules_overlap(rule, other_rule))
                 {
                     return Some(MembershipConflict::Overlap {
                         one: one.clone(),
@@ -148,20 +128,11 @@ fn find_conflicting_pod_setting(one: &GroupMember, other: &GroupMember) -> Optio
     };
     let (mtu, other_mtu) = (one.sidecar.mtu_bytes, other.sidecar.mtu_bytes);
     [
-        (
-            sorted(&one.interfaces) != sorted(&other.interfaces),
-            "interfaces",
-        ),
-        (
-            one.local_interface != other.local_interface,
-            "localInterface",
-        ),
+        (sorted(&one.interfaces) != sorted(&other.interfaces), "interfaces"),
+        (one.local_interface != other.local_interface, "localInterface"),
         (one.failure_mode != other.failure_mode, "failureMode"),
         (one.placement != other.placement, "placement"),
-        (
-            mtu != 0 && other_mtu != 0 && mtu != other_mtu,
-            "sidecar.mtuBytes",
-        ),
+        (mtu != 0 && other_mtu != 0 && mtu != other_mtu, "sidecar.mtuBytes"),
     ]
     .into_iter()
     .find_map(|(differs, field)| differs.then_some(field))

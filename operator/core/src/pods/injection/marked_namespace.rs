@@ -28,22 +28,18 @@ pub struct NamespaceMark {
 impl NamespaceMark {
     /// Any value but `Node` means that pods need a sidecar, so that a typo refuses them.
     pub fn read_placement(namespace: &ObjectMeta) -> Option<MemberPlacement> {
-        Some(
-            match labels::get(namespace, labels::NAMESPACE_PROTECTED_LABEL)? {
-                "Node" => MemberPlacement::Node,
-                _ => MemberPlacement::Sidecar,
-            },
-        )
+        Some(match labels::get(namespace, labels::NAMESPACE_PROTECTED_LABEL)? {
+            "Node" => MemberPlacement::Node,
+            _ => MemberPlacement::Sidecar,
+        })
     }
 }
 
 /// Returns whether `decision` would do harm if `catalog` is outdated. A pod would send plaintext, be
 /// refused, or wait forever for a GroupMember whose pods have just left.
 pub fn needs_current_resources(decision: &InjectionDecision, catalog: &ResourceIndex<'_>) -> bool {
-    matches!(
-        decision,
-        InjectionDecision::NotSelected | InjectionDecision::Reject(_)
-    ) || catalog.members.all().any(unprotects_on_deletion)
+    matches!(decision, InjectionDecision::NotSelected | InjectionDecision::Reject(_))
+        || catalog.members.all().any(unprotects_on_deletion)
 }
 
 /// Returns whether a [`NamespaceMark`] could change `decision`.
@@ -72,18 +68,11 @@ pub fn decide_injection_in_marked_namespace(
     }
     let [labels, annotations] = ["/metadata/labels", "/metadata/annotations"]
         .map(|pointer| string_map_at(pod, pointer).unwrap_or_default());
-    let selecting = catalog.members.members_for_pod(PodLabels {
-        labels: &labels,
-        annotations: &annotations,
-    });
+    let selecting =
+        catalog.members.members_for_pod(PodLabels { labels: &labels, annotations: &annotations });
     let selecting = selecting.unwrap_or_default();
-    let mut members = Vec::from_iter(
-        selecting
-            .iter()
-            .copied()
-            .filter(|member| admits_pods(member))
-            .cloned(),
-    );
+    let mut members =
+        Vec::from_iter(selecting.iter().copied().filter(|member| admits_pods(member)).cloned());
     if selecting.is_empty() && !mark.has_left {
         let spec = GroupMemberSpec {
             pod_selector: Some(PodSelector::default()),
@@ -93,17 +82,12 @@ pub fn decide_injection_in_marked_namespace(
         members.push(GroupMember::new(DEFAULT_GROUP_MEMBER_NAME, spec));
     }
     if members.is_empty()
-        || members
-            .iter()
-            .any(|member| member.spec.placement != MemberPlacement::Node)
+        || members.iter().any(|member| member.spec.placement != MemberPlacement::Node)
     {
         return decision;
     }
     let groups = Vec::from_iter(
-        members
-            .iter_mut()
-            .zip(0..)
-            .map(|(member, id)| substitute_group(member, id)),
+        members.iter_mut().zip(0..).map(|(member, id)| substitute_group(member, id)),
     );
     let substitutes = ResourceIndex::new(&groups, &[] as &[SecurityAssociation], &members);
     let needs_sidecar = selecting.is_empty() && mark.placement == MemberPlacement::Sidecar;

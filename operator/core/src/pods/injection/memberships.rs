@@ -30,18 +30,16 @@ pub fn resolve_memberships<'a>(
     catalog: &ResourceIndex<'_>,
 ) -> PodMemberships<'a> {
     let injected = injected_member_names(&pod.metadata);
-    let (mut members, mut later): (Vec<&GroupMember>, Vec<&GroupMember>) = selecting
-        .iter()
-        .partition(|member| injected.contains(&group_member_name(member)));
+    let (mut members, mut later): (Vec<&GroupMember>, Vec<&GroupMember>) =
+        selecting.iter().partition(|member| injected.contains(&group_member_name(member)));
     later.sort_by_cached_key(|member| creation_order_key(&member.metadata));
     let mut skipped = Vec::new();
     for member in later {
         let can_join = catalog.find_referenced_group(member).is_some_and(|group| {
             // Skip this group if the pod already joined another group with the same `groupID`. The
             // sidecar could not tell the two apart.
-            let mut joined_groups = members
-                .iter()
-                .filter_map(|other| catalog.find_referenced_group(other));
+            let mut joined_groups =
+                members.iter().filter_map(|other| catalog.find_referenced_group(other));
             !joined_groups.any(|other| other.spec.group_id == group.spec.group_id)
                 && can_authenticate(pod, group)
         });

@@ -24,9 +24,7 @@ const NONROOT_UID: u64 = 65_532;
 /// Returns whether `members` use `placement: Node`. All GroupMembers of a pod have the same
 /// placement.
 pub(super) fn has_node_placement(members: &[&GroupMember]) -> bool {
-    members
-        .iter()
-        .any(|member| member.spec.placement == MemberPlacement::Node)
+    members.iter().any(|member| member.spec.placement == MemberPlacement::Node)
 }
 
 /// Returns the labels and the annotations for a pod that belongs to `members`.
@@ -37,10 +35,7 @@ fn build_labels_and_annotations(
     let config = sidecar::build_bootstrap_config(members);
     let config =
         serde_json::to_string(&config).expect("the node member config has only string keys");
-    let names: Vec<String> = members
-        .iter()
-        .map(|member| group_member_name(member))
-        .collect();
+    let names: Vec<String> = members.iter().map(|member| group_member_name(member)).collect();
     let annotations = vec![
         (
             labels::INJECTED_ANNOTATION.to_owned(),
@@ -176,9 +171,8 @@ fn build_wait_init_container(pod: &Value, template: &InjectionTemplate) -> Value
     // containers. Copy the first main container's resources, so that the pod keeps its effective
     // requests, QoS class and quota usage.
     let mut resources = json!({});
-    for (kind, name) in ["requests", "limits"]
-        .into_iter()
-        .flat_map(|kind| [(kind, "cpu"), (kind, "memory")])
+    for (kind, name) in
+        ["requests", "limits"].into_iter().flat_map(|kind| [(kind, "cpu"), (kind, "memory")])
     {
         if let Some(quantity) = first["resources"][kind].get(name) {
             resources[kind][name] = quantity.clone();

@@ -28,10 +28,7 @@ pub enum PatchOperation {
 
 impl PatchOperation {
     fn add(path: impl Into<String>, value: impl Into<Value>) -> Self {
-        Self::Add {
-            path: path.into(),
-            value: value.into(),
-        }
+        Self::Add { path: path.into(), value: value.into() }
     }
 }
 
@@ -57,14 +54,10 @@ pub(super) fn build_patch(
     let container = sidecar::build_container(members, catalog, template, mounts);
     // Skip the volume name check if the pod was already injected once. Another webhook may have
     // removed the sidecar container but left the sidecar's volumes.
-    let is_reinjection = pod["metadata"]["annotations"]
-        .get(labels::INJECTED_ANNOTATION)
-        .is_some();
+    let is_reinjection = pod["metadata"]["annotations"].get(labels::INJECTED_ANNOTATION).is_some();
     let name_in_use = |volume: &&Value| {
         let existing = sidecar::array_at(pod, "/spec/volumes");
-        existing
-            .iter()
-            .any(|other| other.get("name") == volume.get("name"))
+        existing.iter().any(|other| other.get("name") == volume.get("name"))
     };
     if let Some(volume) = volumes.iter().find(name_in_use)
         && !is_reinjection
@@ -74,26 +67,15 @@ pub(super) fn build_patch(
             volume.get("name").unwrap_or(&Value::Null)
         ));
     }
-    let names: Vec<String> = members
-        .iter()
-        .map(|member| group_member_name(member))
-        .collect();
+    let names: Vec<String> = members.iter().map(|member| group_member_name(member)).collect();
     let content = json!([container, volumes]);
     let annotation = format_injection_annotation(&names, &content, &template.version);
 
     let mut patch = Vec::new();
     prepend_to_array(&mut patch, pod, "/spec/initContainers", container);
-    let missing = volumes
-        .iter()
-        .filter(|volume| !name_in_use(volume))
-        .cloned();
+    let missing = volumes.iter().filter(|volume| !name_in_use(volume)).cloned();
     append_to_array(&mut patch, pod, "/spec/volumes", missing.collect());
-    insert_map_entries(
-        &mut patch,
-        pod,
-        "/metadata/labels",
-        build_member_pod_labels(&names),
-    );
+    insert_map_entries(&mut patch, pod, "/metadata/labels", build_member_pod_labels(&names));
     let annotations = vec![
         (labels::INJECTED_ANNOTATION.to_owned(), annotation),
         (
@@ -122,13 +104,8 @@ pub(super) fn move_init_container_to_front(pod: &Value, name: &str) -> Vec<Patch
 
 /// Returns the labels for a member pod, given the names of the pod's GroupMembers.
 pub(super) fn build_member_pod_labels(names: &[String]) -> Vec<(String, String)> {
-    let memberships = names
-        .iter()
-        .map(|name| (labels::membership_label_key(name), String::new()));
-    let role = (
-        labels::ROLE_LABEL.to_owned(),
-        labels::ROLE_MEMBER.to_owned(),
-    );
+    let memberships = names.iter().map(|name| (labels::membership_label_key(name), String::new()));
+    let role = (labels::ROLE_LABEL.to_owned(), labels::ROLE_MEMBER.to_owned());
     memberships.chain([role]).collect()
 }
 
@@ -137,15 +114,9 @@ pub(super) fn build_member_pod_labels(names: &[String]) -> Vec<(String, String)>
 fn safe_to_evict_annotation_value(pod: &Value, volumes: &[Value]) -> String {
     let existing = &pod["metadata"]["annotations"][labels::SAFE_TO_EVICT_LOCAL_VOLUMES_ANNOTATION];
     let existing = existing.as_str().unwrap_or_default();
-    let mut names: Vec<&str> = existing
-        .split(',')
-        .filter(|name| !name.is_empty())
-        .collect();
-    let is_local = |volume: &&Value| {
-        ["emptyDir", "hostPath"]
-            .iter()
-            .any(|kind| volume.get(kind).is_some())
-    };
+    let mut names: Vec<&str> = existing.split(',').filter(|name| !name.is_empty()).collect();
+    let is_local =
+        |volume: &&Value| ["emptyDir", "hostPath"].iter().any(|kind| volume.get(kind).is_some());
     let sidecar_volumes = volumes.iter().filter(is_local).map(sidecar::name_field);
     for name in sidecar_volumes {
         if !names.contains(&name) {
@@ -164,10 +135,7 @@ pub(super) fn build_uninjectable_label_patch(
     let mut patch = Vec::new();
     let role = pod["metadata"]["labels"][labels::ROLE_LABEL].as_str();
     if role != Some(labels::ROLE_UNINJECTABLE) && !members.is_empty() {
-        let label = vec![(
-            labels::ROLE_LABEL.to_owned(),
-            labels::ROLE_UNINJECTABLE.to_owned(),
-        )];
+        let label = vec![(labels::ROLE_LABEL.to_owned(), labels::ROLE_UNINJECTABLE.to_owned())];
         insert_map_entries(&mut patch, pod, "/metadata/labels", label);
     }
     patch

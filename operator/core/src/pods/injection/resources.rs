@@ -14,9 +14,7 @@ use k8s_openapi::api::core::v1::{LimitRange, ResourceQuota};
 pub fn default_sidecar_resources() -> Resources {
     let requests = [("cpu", "50m"), ("memory", "32Mi")];
     Resources {
-        requests: requests
-            .map(|(name, quantity)| (name.to_owned(), quantity.to_owned()))
-            .into(),
+        requests: requests.map(|(name, quantity)| (name.to_owned(), quantity.to_owned())).into(),
         ..Resources::default()
     }
 }
@@ -32,23 +30,14 @@ pub fn find_quota_conflict(
     limit_ranges: &[impl Borrow<LimitRange>],
 ) -> Option<String> {
     let default = default_sidecar_resources();
-    let resources = if specified.is_empty() {
-        &default
-    } else {
-        specified
-    };
+    let resources = if specified.is_empty() { &default } else { specified };
     let is_set = |kind: &str, name: &str| {
         let items = limit_ranges
             .iter()
             .flat_map(|range| &range.borrow().spec)
             .flat_map(|spec| &spec.limits);
-        let mut defaults = items.flat_map(|item| {
-            if kind == "limits" {
-                &item.default
-            } else {
-                &item.default_request
-            }
-        });
+        let mut defaults = items
+            .flat_map(|item| if kind == "limits" { &item.default } else { &item.default_request });
         // Count a resource limit as a request too, because Kubernetes defaults a missing request to
         // the limit.
         resources.limits.contains_key(name)
@@ -82,33 +71,20 @@ mod tests {
 
     #[test]
     fn quota_conflicts_only_if_nothing_sets_the_value() {
-        let (none, limits) = (
-            json!({}),
-            json!({ "hard": { "limits.cpu": "8", "pods": "9" } }),
-        );
+        let (none, limits) = (json!({}), json!({ "hard": { "limits.cpu": "8", "pods": "9" } }));
         let cpu = json!({ "limits": { "cpu": "1" } });
         for (quota, sidecar, defaults, missing) in [
             (&limits, &none, &none, Some("no `limits.cpu`;")),
             (&limits, &cpu, &none, None),
             (&limits, &none, &cpu["limits"], None),
-            (
-                &json!({ "hard": { "cpu": "8", "memory": "1Gi" } }),
-                &none,
-                &none,
-                None,
-            ),
+            (&json!({ "hard": { "cpu": "8", "memory": "1Gi" } }), &none, &none, None),
             (
                 &json!({ "hard": { "cpu": "8", "memory": "1Gi" } }),
                 &cpu,
                 &none,
                 Some("no `requests.memory`;"),
             ),
-            (
-                &json!({ "hard": limits["hard"], "scopes": ["Terminating"] }),
-                &none,
-                &none,
-                None,
-            ),
+            (&json!({ "hard": limits["hard"], "scopes": ["Terminating"] }), &none, &none, None),
         ] {
             let quota: ResourceQuota = from_value(json!({ "spec": quota })).expect("a quota");
             let range =
@@ -120,11 +96,7 @@ mod tests {
                 &[range],
             );
             assert_eq!(conflict.is_some(), missing.is_some(), "{conflict:?}");
-            assert!(
-                conflict
-                    .unwrap_or_default()
-                    .contains(missing.unwrap_or_default())
-            );
+            assert!(conflict.unwrap_or_default().contains(missing.unwrap_or_default()));
         }
     }
 }

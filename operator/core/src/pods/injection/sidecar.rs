@@ -164,9 +164,7 @@ fn is_sidecar(container: &Value) -> bool {
 
 fn app_containers(pod: &Value) -> impl Iterator<Item = &Value> {
     let lists = ["/spec/initContainers", "/spec/containers"].into_iter();
-    lists
-        .flat_map(|pointer| array_at(pod, pointer))
-        .filter(|container| !is_sidecar(container))
+    lists.flat_map(|pointer| array_at(pod, pointer)).filter(|container| !is_sidecar(container))
 }
 
 /// Returns whether the pod has the getvpn sidecar. An unrelated container with the sidecar's name
@@ -225,10 +223,7 @@ pub(super) fn find_app_volume_with_enrolment_token(pod: &Value) -> Option<&str> 
         let mut sources = array_at(volume, "/projected/sources").iter();
         sources.any(|source| source["serviceAccountToken"]["audience"] == pod::TOKEN_AUDIENCE)
     };
-    let mut names = array_at(pod, "/spec/volumes")
-        .iter()
-        .filter(has_token)
-        .map(name_field);
+    let mut names = array_at(pod, "/spec/volumes").iter().filter(has_token).map(name_field);
     names.find(|name| *name != ENROLMENT_VOLUME)
 }
 
@@ -326,9 +321,7 @@ fn required_capabilities(
     members: &[&GroupMember],
     catalog: &ResourceIndex<'_>,
 ) -> &'static [&'static str] {
-    let mut groups = members
-        .iter()
-        .filter_map(|member| catalog.find_referenced_group(member));
+    let mut groups = members.iter().filter_map(|member| catalog.find_referenced_group(member));
     let mut associations = catalog.associations.iter();
     let is_joined = |group| members.iter().any(|it| GroupKey::from_member(it) == group);
     if (groups.clone()).any(|group| group.spec.external_key_servers.is_some()) {
@@ -459,10 +452,7 @@ fn build_env_vars(members: &[&GroupMember], template: &InjectionTemplate) -> Val
         literal(pod::FAILURE_MODE, bootstrap.failure_mode.as_str()),
         literal("GETVPN_LOG", &bootstrap.log),
         literal("GETVPN_LOG_FORMAT", "json"),
-        literal(
-            pod::STARTUP_WAIT_SECONDS,
-            &probes::STARTUP_WAIT_SECONDS.to_string(),
-        ),
+        literal(pod::STARTUP_WAIT_SECONDS, &probes::STARTUP_WAIT_SECONDS.to_string()),
     ];
     if let Some(operator) = &template.operator {
         let ca_fingerprints = operator.ca_fingerprints.join(",");
@@ -494,10 +484,7 @@ fn build_resource_requirements(members: &[&GroupMember], template: &InjectionTem
         .find(|resources| !resources.is_empty())
         .unwrap_or(&template.resources);
     let mut value = Map::new();
-    for (field, map) in [
-        ("limits", &specified.limits),
-        ("requests", &specified.requests),
-    ] {
+    for (field, map) in [("limits", &specified.limits), ("requests", &specified.requests)] {
         if !map.is_empty() {
             value.insert(field.to_owned(), json!(map));
         }

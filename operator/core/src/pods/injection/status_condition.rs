@@ -40,10 +40,7 @@ pub struct InjectionInputs<'a> {
 
 /// Returns whether an `InjectionAllowed` condition permits injecting at least some pods.
 pub fn can_inject_pods(condition: &ConditionUpdate) -> bool {
-    matches!(
-        condition.reason,
-        "Allowed" | "NoTunDevice" | "HostNetwork" | REASON_LABEL_REMOVED
-    )
+    matches!(condition.reason, "Allowed" | "NoTunDevice" | "HostNetwork" | REASON_LABEL_REMOVED)
 }
 
 /// Returns the `InjectionAllowed` condition for a GroupMember whose namespace has lost its injection
@@ -53,16 +50,12 @@ pub fn detect_removed_namespace_label(
     namespace: &BTreeMap<String, String>,
     has_pods: bool,
 ) -> Option<ConditionUpdate> {
-    let previous = find_condition(
-        &member.status.as_ref()?.conditions,
-        CONDITION_INJECTION_ALLOWED,
-    )?;
+    let previous =
+        find_condition(&member.status.as_ref()?.conditions, CONDITION_INJECTION_ALLOWED)?;
     let had_label = has_pods
         || previous.reason == REASON_LABEL_REMOVED
         || (member.spec.pod_selector.is_some() && previous.reason != REASON_WEBHOOK_DISABLED);
-    let encrypts = member
-        .migration()
-        .is_none_or(|it| it.step > MigrationStep::InboundOnly);
+    let encrypts = member.migration().is_none_or(|it| it.step > MigrationStep::InboundOnly);
     let label = labels::NAMESPACE_INJECTION_LABEL;
     (had_label && encrypts && !namespace.contains_key(label)).then(|| {
         let message = format!(
@@ -106,10 +99,7 @@ pub fn build_injection_allowed_condition(inputs: &InjectionInputs<'_>) -> Condit
     if inputs.on_node && !inputs.node_agents {
         return deny("NoNodeAgent", super::NO_NODE_AGENT_MESSAGE.to_owned());
     }
-    if let Some(message) = inputs
-        .quota_conflict
-        .filter(|_| !inputs.on_node && inputs.webhook)
-    {
+    if let Some(message) = inputs.quota_conflict.filter(|_| !inputs.on_node && inputs.webhook) {
         return deny("QuotaForbids", message.to_owned());
     }
     if inputs.no_tun_device > 0 {
@@ -140,10 +130,7 @@ mod tests {
     use super::*;
 
     fn namespace(labels: &[(&str, &str)]) -> BTreeMap<String, String> {
-        labels
-            .iter()
-            .map(|(key, value)| ((*key).to_owned(), (*value).to_owned()))
-            .collect()
+        labels.iter().map(|(key, value)| ((*key).to_owned(), (*value).to_owned())).collect()
     }
 
     #[test]
@@ -181,21 +168,14 @@ mod tests {
             };
             let condition = build_injection_allowed_condition(&inputs);
             assert_eq!(condition.reason, expected);
-            assert_eq!(
-                condition.status,
-                ["Allowed", "Manual"].contains(&expected).into()
-            );
+            assert_eq!(condition.status, ["Allowed", "Manual"].contains(&expected).into());
             let for_gateway = build_injection_allowed_condition(&InjectionInputs {
                 applies_to_pods: false,
                 ..inputs
             });
             assert_eq!(for_gateway.status, true.into(), "{for_gateway:?}");
             let on_node = |node_agents| {
-                let inputs = InjectionInputs {
-                    on_node: true,
-                    node_agents,
-                    ..inputs
-                };
+                let inputs = InjectionInputs { on_node: true, node_agents, ..inputs };
                 build_injection_allowed_condition(&inputs).reason
             };
             if expected == "PodSecurityForbids" {

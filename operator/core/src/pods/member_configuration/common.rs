@@ -26,9 +26,7 @@ pub fn order_key_servers<T>(
     name: &impl serde::Serialize,
 ) -> Vec<T> {
     let default = group.filter(|_| member.key_server_order.is_empty());
-    let order = default.map_or(&member.key_server_order, |it| {
-        &it.registration.default_order
-    });
+    let order = default.map_or(&member.key_server_order, |it| &it.registration.default_order);
     let mut servers = Vec::from_iter(servers);
     servers.sort_by_key(|(ordinal, _)| {
         let rank = order.iter().position(|it| it.0.try_into() == Ok(*ordinal));
@@ -89,25 +87,17 @@ pub fn build_group_config(
         bypass: to_config_entries(&bypass)?,
         direction: member.direction,
         multicast_receivers: local.peer_addresses.filter(|_| head_end_replication),
-        rekey_sources: local
-            .rekey_sources
-            .filter(|_| source_specific)
-            .unwrap_or_default(),
+        rekey_sources: local.rekey_sources.filter(|_| source_specific).unwrap_or_default(),
         scope: None,
     };
     if let Some(external) = &spec.external_key_servers {
-        let name = |name: &String| IdentityConfig {
-            kind: IdentityKind::Fqdn,
-            value: name.clone(),
-        };
+        let name = |name: &String| IdentityConfig { kind: IdentityKind::Fqdn, value: name.clone() };
         config.protocol = external.protocol;
         config.key_servers = external_key_servers(external, member);
         config.key_server_identities = external.hostnames.iter().map(name).collect();
         let address = external.group_address.as_ref();
         config.group_address = address.and_then(|address| address.parse().ok());
-        config
-            .proposals
-            .take_if(|_| external.protocol == KeyProtocol::Gdoi);
+        config.proposals.take_if(|_| external.protocol == KeyProtocol::Gdoi);
     }
     Ok(config)
 }
@@ -123,15 +113,9 @@ pub fn external_key_servers(
     numbered.sort_by_key(|(ordinal, _)| rank(ordinal).unwrap_or(usize::MAX));
     // Ignore parse errors, because the API server has already validated the addresses and the port.
     let socket_address = |address: &str| {
-        Some(SocketAddr::new(
-            address.parse().ok()?,
-            external.port.try_into().ok()?,
-        ))
+        Some(SocketAddr::new(address.parse().ok()?, external.port.try_into().ok()?))
     };
-    numbered
-        .iter()
-        .filter_map(|(_, it)| socket_address(it))
-        .collect()
+    numbered.iter().filter_map(|(_, it)| socket_address(it)).collect()
 }
 
 /// Builds a member's configuration from its GroupMembers, with defaults for all
@@ -155,9 +139,7 @@ pub(super) fn build_base_member_config(
         interfaces: sorted_unique(interfaces.cloned()),
         // Use the first `localInterface`. All GroupMembers of one member must agree on this
         // setting.
-        local_interface: members
-            .iter()
-            .find_map(|member| member.local_interface.clone()),
+        local_interface: members.iter().find_map(|member| member.local_interface.clone()),
         tun_device: member_config::default_tun_device(),
         control_socket: None,
         metrics: None,
@@ -194,20 +176,13 @@ pub fn build_host_config(
     transit: &[Flow],
     groups: Vec<GroupConfig>,
 ) -> Result<MemberConfig, FlowParseError> {
-    let fail_closed = members
-        .iter()
-        .filter_map(|member| member.fail_closed.as_ref());
-    let allowed = fail_closed
-        .clone()
-        .flat_map(|fail_closed| &fail_closed.allow_clear);
+    let fail_closed = members.iter().filter_map(|member| member.fail_closed.as_ref());
+    let allowed = fail_closed.clone().flat_map(|fail_closed| &fail_closed.allow_clear);
     let mut allow_clear: Vec<Flow> = allowed.cloned().collect();
     let presets = fail_closed.clone().flat_map(|it| &it.presets);
     let presets = sorted_unique(presets.filter_map(|it| it.for_host()));
     let mut local_bypass = LocalBypass::Include;
-    if fail_closed
-        .into_iter()
-        .any(|fail_closed| fail_closed.local_bypass == LocalBypass::Exclude)
-    {
+    if fail_closed.into_iter().any(|fail_closed| fail_closed.local_bypass == LocalBypass::Exclude) {
         allow_clear.extend_from_slice(transit);
         local_bypass = LocalBypass::Exclude;
     }
@@ -229,10 +204,7 @@ pub(super) fn are_all_fail_closed(members: &[&GroupMemberSpec]) -> bool {
 
 /// Returns the member's FQDN identity.
 pub(super) fn fqdn_identity(name: &str, namespace: &str) -> IdentityConfig {
-    IdentityConfig {
-        kind: IdentityKind::Fqdn,
-        value: pod_layout::identity(name, namespace),
-    }
+    IdentityConfig { kind: IdentityKind::Fqdn, value: pod_layout::identity(name, namespace) }
 }
 
 /// Returns a member's IKE identity for `group`. This is the member's certificate subject if the

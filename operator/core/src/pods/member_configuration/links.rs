@@ -38,11 +38,8 @@ pub(super) fn build_configs(
             key_file: KEY_FILE.into(),
             trust_file: format!("{directory}/{GROUP_TRUST_FILE}").into(),
         });
-        let mut addresses: Vec<IpAddr> = (servers
-            .addresses
-            .iter()
-            .filter_map(|text| text.parse().ok()))
-        .collect();
+        let mut addresses: Vec<IpAddr> =
+            (servers.addresses.iter().filter_map(|text| text.parse().ok())).collect();
         // Spread the members over the key servers.
         addresses.sort_by_cached_key(|address| {
             let rank = fingerprint::hash_u64(&(&identity, address));

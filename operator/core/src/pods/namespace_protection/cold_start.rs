@@ -34,18 +34,10 @@ impl Infrastructure {
             let reason = format!("has {}, in pod `{}`", classify(pod)?, pod.name_any());
             Some((pod.namespace()?, reason))
         });
-        let mutating = (self
-            .mutating
-            .iter()
-            .flat_map(|list| &list.webhooks)
-            .flatten())
-        .map(|webhook| (&webhook.name, &webhook.client_config));
-        let validating = (self
-            .validating
-            .iter()
-            .flat_map(|list| &list.webhooks)
-            .flatten())
-        .map(|webhook| (&webhook.name, &webhook.client_config));
+        let mutating = (self.mutating.iter().flat_map(|list| &list.webhooks).flatten())
+            .map(|webhook| (&webhook.name, &webhook.client_config));
+        let validating = (self.validating.iter().flat_map(|list| &list.webhooks).flatten())
+            .map(|webhook| (&webhook.name, &webhook.client_config));
         let webhooks = mutating.chain(validating).filter_map(|(name, client)| {
             let reason = format!("serves the admission webhook `{name}`");
             Some((client.service.as_ref()?.namespace.clone(), reason))

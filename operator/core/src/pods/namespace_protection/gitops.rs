@@ -178,17 +178,11 @@ pub fn build_namespace_manifest(namespace: &ObjectMeta, placement: MemberPlaceme
     for (key, options) in [
         // Otherwise the Application stays OutOfSync after a revert.
         ("argocd.argoproj.io/compare-options", "IgnoreExtraneous"),
-        (
-            "argocd.argoproj.io/sync-options",
-            "Prune=false,Delete=false",
-        ),
+        ("argocd.argoproj.io/sync-options", "Prune=false,Delete=false"),
     ] {
         let old = annotations.remove(key).unwrap_or_default();
         let others = old.split(',').filter(|option| !options.contains(option));
-        annotations.insert(
-            key.to_owned(),
-            join([options].into_iter().chain(others), ","),
-        );
+        annotations.insert(key.to_owned(), join([options].into_iter().chain(others), ","));
     }
     annotations.extend(labels::from_pairs(&[
         (HELM_POLICY_ANNOTATION, "keep"),
@@ -204,8 +198,6 @@ fn is_from_printed_file(namespace: &ObjectMeta, key: &str) -> bool {
     let entries = namespace.managed_fields.iter().flatten();
     entries.flat_map(|entry| &entry.fields_v1).any(|fields| {
         let owned = &fields.0["f:metadata"]["f:annotations"];
-        [key, HELM_POLICY_ANNOTATION]
-            .iter()
-            .all(|key| owned.get(format!("f:{key}")).is_some())
+        [key, HELM_POLICY_ANNOTATION].iter().all(|key| owned.get(format!("f:{key}")).is_some())
     })
 }

@@ -25,10 +25,8 @@ use crate::resources::group_sharing::GroupKey;
 
 /// Name prefix of the generated NetworkPolicies.
 const GENERATED_POLICY_NAME_PREFIX: &str = "getvpn-";
-pub(crate) const OPERATOR_POD_LABELS: [(&str, &str); 2] = [
-    labels::APP_NAME,
-    ("app.kubernetes.io/component", "operator"),
-];
+pub(crate) const OPERATOR_POD_LABELS: [(&str, &str); 2] =
+    [labels::APP_NAME, ("app.kubernetes.io/component", "operator")];
 
 /// Where the operator serves enrolment.
 #[derive(Clone, Copy, Debug)]
@@ -72,12 +70,7 @@ impl VpnTrafficPolicyOptions {
         };
         for member in members {
             let key = GroupKey::from_member(member);
-            let find = |key| {
-                groups
-                    .iter()
-                    .copied()
-                    .find(|it| GroupKey::from_group(it) == key)
-            };
+            let find = |key| groups.iter().copied().find(|it| GroupKey::from_group(it) == key);
             let group = find(key);
             let own = associations.iter().copied();
             let own = Vec::from_iter(own.filter(|it| GroupKey::from_association(it) == key));
@@ -98,10 +91,7 @@ impl VpnTrafficPolicyOptions {
                 None => {
                     let shared = group.and_then(|it| it.spec.key_servers_from.as_ref());
                     let name = shared.map_or(key.name, |it| &it.group_ref.name);
-                    vec![allow_key_servers(
-                        key.namespace,
-                        find(GroupKey { name, ..key }),
-                    )]
+                    vec![allow_key_servers(key.namespace, find(GroupKey { name, ..key }))]
                 }
             };
             extend_unique(&mut options.key_servers, rules);
@@ -110,9 +100,7 @@ impl VpnTrafficPolicyOptions {
             }
         }
         if members.is_empty() {
-            options
-                .key_servers
-                .push(allow_key_servers(operator.namespace, None));
+            options.key_servers.push(allow_key_servers(operator.namespace, None));
         }
         options
     }
@@ -132,10 +120,7 @@ impl VpnTrafficPolicyOptions {
         };
         let ports =
             [STANDARD_IKE_PORT, NAT_TRAVERSAL_PORT].map(|port| build_policy_port("UDP", port));
-        extend_unique(
-            &mut self.key_servers,
-            [allow_egress(Some(key_servers), ports)],
-        );
+        extend_unique(&mut self.key_servers, [allow_egress(Some(key_servers), ports)]);
     }
 
     /// Allows encrypted packets to and from those `hosts` that are in a group of the `members`.
@@ -145,20 +130,11 @@ impl VpnTrafficPolicyOptions {
         hosts: impl IntoIterator<Item = &'a GroupMember>,
     ) {
         let is_peer = |host: &&GroupMember| {
-            members
-                .iter()
-                .any(|it| GroupKey::from_member(it) == GroupKey::from_member(host))
+            members.iter().any(|it| GroupKey::from_member(it) == GroupKey::from_member(host))
         };
-        let networks = hosts
-            .into_iter()
-            .filter(is_peer)
-            .flat_map(crate::resources::host::networks);
+        let networks = hosts.into_iter().filter(is_peer).flat_map(crate::resources::host::networks);
         if let Some(peers) = &mut self.members {
-            peers.extend(
-                IpNet::aggregate(&networks.collect())
-                    .into_iter()
-                    .map(select_network),
-            );
+            peers.extend(IpNet::aggregate(&networks.collect()).into_iter().map(select_network));
         }
     }
 }
@@ -192,17 +168,14 @@ fn select_members(group: &GetVpnGroup) -> impl Iterator<Item = NetworkPolicyPeer
         match_labels: None,
     };
     // Our selector has the same encoding.
-    let by_label = allowed
-        .selector
-        .and_then(|it| serde_json::from_value(serde_json::json!(it)).ok());
+    let by_label =
+        allowed.selector.and_then(|it| serde_json::from_value(serde_json::json!(it)).ok());
     let namespaces = match allowed.from {
         NamespacesFrom::All => vec![LabelSelector::default()],
         _ => [by_name].into_iter().chain(by_label).collect(),
     };
     let members = || labels::from_pairs(&[(labels::ROLE_LABEL, labels::ROLE_MEMBER)]);
-    namespaces
-        .into_iter()
-        .map(move |it| select_pods(it, members()))
+    namespaces.into_iter().map(move |it| select_pods(it, members()))
 }
 
 /// Allows the key servers of `host`, or all in the namespace if that group is unknown.
@@ -215,24 +188,15 @@ fn allow_key_servers(namespace: &str, host: Option<&GetVpnGroup>) -> NetworkPoli
                 .map(|it| u16::try_from(it).ok())
                 .to_vec(),
         ),
-        None => (
-            labels::from_pairs(&[(labels::ROLE_LABEL, labels::ROLE_KEY_SERVER)]),
-            vec![None],
-        ),
+        None => (labels::from_pairs(&[(labels::ROLE_LABEL, labels::ROLE_KEY_SERVER)]), vec![None]),
     };
     let peer = select_pods(select_namespace(namespace), pods);
-    allow_egress(
-        Some(vec![peer]),
-        ports.into_iter().map(|it| build_policy_port("UDP", it)),
-    )
+    allow_egress(Some(vec![peer]), ports.into_iter().map(|it| build_policy_port("UDP", it)))
 }
 
 fn select_network(network: IpNet) -> NetworkPolicyPeer {
     NetworkPolicyPeer {
-        ip_block: Some(IPBlock {
-            cidr: network.to_string(),
-            except: None,
-        }),
+        ip_block: Some(IPBlock { cidr: network.to_string(), except: None }),
         ..NetworkPolicyPeer::default()
     }
 }
@@ -246,10 +210,7 @@ fn allow_egress(
     to: Option<Vec<NetworkPolicyPeer>>,
     ports: impl IntoIterator<Item = NetworkPolicyPort>,
 ) -> NetworkPolicyEgressRule {
-    NetworkPolicyEgressRule {
-        to,
-        ports: Some(ports.into_iter().collect()),
-    }
+    NetworkPolicyEgressRule { to, ports: Some(ports.into_iter().collect()) }
 }
 
 /// Builds an additional NetworkPolicy that allows ESP, key server registration and certificate
@@ -271,19 +232,14 @@ pub fn build_vpn_traffic_policy(
     let types = [(ingress, "Ingress"), (egress, "Egress")];
     let types = types.into_iter().filter(|(enabled, _)| *enabled);
     let mut pods = spec.pod_selector.clone().unwrap_or_default();
-    let role = (
-        labels::ROLE_LABEL.to_owned(),
-        labels::ROLE_MEMBER.to_owned(),
-    );
+    let role = (labels::ROLE_LABEL.to_owned(), labels::ROLE_MEMBER.to_owned());
     pods.match_labels.get_or_insert_default().extend([role]);
     for member in &options.excluded_members {
-        pods.match_expressions
-            .get_or_insert_default()
-            .push(LabelSelectorRequirement {
-                key: labels::membership_label_key(member),
-                operator: "DoesNotExist".to_owned(),
-                values: None,
-            });
+        pods.match_expressions.get_or_insert_default().push(LabelSelectorRequirement {
+            key: labels::membership_label_key(member),
+            operator: "DoesNotExist".to_owned(),
+            values: None,
+        });
     }
     Some(NetworkPolicy {
         metadata: ObjectMeta {
@@ -294,11 +250,7 @@ pub fn build_vpn_traffic_policy(
         },
         spec: Some(NetworkPolicySpec {
             pod_selector: Some(pods),
-            policy_types: Some(
-                types
-                    .map(|(_, policy_type)| policy_type.to_owned())
-                    .collect(),
-            ),
+            policy_types: Some(types.map(|(_, policy_type)| policy_type.to_owned()).collect()),
             ingress: ingress.then(|| build_ingress_rules(options)),
             egress: egress.then(|| build_egress_rules(options)),
         }),
@@ -313,25 +265,13 @@ pub(crate) fn is_getvpn_policy(policy: &NetworkPolicy) -> bool {
 fn build_ingress_rules(options: &VpnTrafficPolicyOptions) -> Vec<NetworkPolicyIngressRule> {
     let allow = |from, ports: &[u16]| NetworkPolicyIngressRule {
         from,
-        ports: Some(
-            ports
-                .iter()
-                .map(|it| build_policy_port("UDP", *it))
-                .collect(),
-        ),
+        ports: Some(ports.iter().map(|it| build_policy_port("UDP", *it)).collect()),
     };
     // A rekey may come from another address of an external key server.
     if options.has_external_key_servers {
-        return vec![allow(
-            None,
-            &[NAT_TRAVERSAL_PORT, IKE_PORT, STANDARD_IKE_PORT],
-        )];
+        return vec![allow(None, &[NAT_TRAVERSAL_PORT, IKE_PORT, STANDARD_IKE_PORT])];
     }
-    let key_servers = options
-        .key_servers
-        .iter()
-        .flat_map(|it| it.to.clone())
-        .flatten();
+    let key_servers = options.key_servers.iter().flat_map(|it| it.to.clone()).flatten();
     vec![
         allow(options.members.clone(), &[NAT_TRAVERSAL_PORT]),
         allow(Some(key_servers.collect()), &[NAT_TRAVERSAL_PORT, IKE_PORT]),
@@ -339,10 +279,7 @@ fn build_ingress_rules(options: &VpnTrafficPolicyOptions) -> Vec<NetworkPolicyIn
 }
 
 fn build_egress_rules(options: &VpnTrafficPolicyOptions) -> Vec<NetworkPolicyEgressRule> {
-    let esp = allow_egress(
-        options.members.clone(),
-        [build_policy_port("UDP", NAT_TRAVERSAL_PORT)],
-    );
+    let esp = allow_egress(options.members.clone(), [build_policy_port("UDP", NAT_TRAVERSAL_PORT)]);
     let others = options.key_servers.iter().chain([&options.operator]);
     [esp].into_iter().chain(others.cloned()).collect()
 }
@@ -373,8 +310,5 @@ fn select_namespace(name: &str) -> LabelSelector {
 
 /// Returns a selector that matches objects with all of `labels`.
 pub(crate) fn build_label_selector(labels: Labels) -> LabelSelector {
-    LabelSelector {
-        match_labels: Some(labels),
-        match_expressions: None,
-    }
+    LabelSelector { match_labels: Some(labels), match_expressions: None }
 }

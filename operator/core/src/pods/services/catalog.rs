@@ -37,9 +37,7 @@ impl ServiceCatalog {
             let built = build_streamed_services(services, slices, &[]).into_iter();
             built.map(|it| (it, !without_injection.contains(*name)))
         });
-        Self {
-            services: services.collect(),
-        }
+        Self { services: services.collect() }
     }
 
     /// Returns the update that brings the Services of `stale` up to date. The roster stays.
@@ -60,14 +58,10 @@ impl ServiceCatalog {
             let is_member = |address: &IpAddr| {
                 stale.members.contains(address) || stale.former_members.contains(address)
             };
-            let known: Vec<_> = (service.ports.keys())
-                .filter_map(|key| stale.ports.get(key))
-                .collect();
+            let known: Vec<_> =
+                (service.ports.keys()).filter_map(|key| stale.ports.get(key)).collect();
             let leads_to_members = service.endpoints.iter().any(is_member)
-                || known
-                    .iter()
-                    .flat_map(|it| &it.frontends)
-                    .any(|it| !it.optional);
+                || known.iter().flat_map(|it| &it.frontends).any(|it| !it.optional);
             let was_passed = (service.cluster_addresses.iter()).all(|it| stale.passed.contains(it));
             if !leads_to_members
                 && !stale.service_networks.is_empty()
@@ -92,11 +86,8 @@ impl ServiceCatalog {
                         let address = it.address.ip();
                         !may_have_new_members || is_member(&address) || known.contains(&address)
                     });
-                    let earlier = stale
-                        .ports
-                        .get(&key)
-                        .into_iter()
-                        .flat_map(|port| &port.endpoints);
+                    let earlier =
+                        stale.ports.get(&key).into_iter().flat_map(|port| &port.endpoints);
                     (port.endpoints).extend(earlier.filter(|endpoint| endpoint.is_remote).cloned());
                 } else {
                     port = with_optional_frontends(port);

@@ -17,24 +17,16 @@ impl StreamedService {
     pub fn record_refused_sources(&mut self, of_endpoint: impl Fn(IpAddr) -> BTreeSet<IpNet>) {
         let mut sources = BTreeSet::new();
         for is_ipv4 in [true, false] {
-            let endpoints = self
-                .endpoints
-                .iter()
-                .filter(|address| address.is_ipv4() == is_ipv4);
+            let endpoints = self.endpoints.iter().filter(|address| address.is_ipv4() == is_ipv4);
             let all = endpoints.map(|address| of_endpoint(*address));
-            sources.extend(
-                all.reduce(|common, next| &common & &next)
-                    .unwrap_or_default(),
-            );
+            sources.extend(all.reduce(|common, next| &common & &next).unwrap_or_default());
         }
         if sources.is_empty() {
             return;
         }
         let is_refused = |address: &IpAddr| {
             self.cluster_addresses.contains(address)
-                && sources
-                    .iter()
-                    .any(|source| source.addr().is_ipv4() == address.is_ipv4())
+                && sources.iter().any(|source| source.addr().is_ipv4() == address.is_ipv4())
         };
         let frontends = self.ports.values().flat_map(|port| &port.frontends);
         let frontends =
@@ -54,14 +46,10 @@ impl StreamedService {
         let refusal = self.refusal.as_ref().filter(|_| !callers.is_empty())?;
         let is_refused = |caller: &IpAddr| {
             let sources = refusal.sources.iter();
-            let mut sources = sources
-                .filter(|source| source.addr().is_ipv4() == caller.is_ipv4())
-                .peekable();
+            let mut sources =
+                sources.filter(|source| source.addr().is_ipv4() == caller.is_ipv4()).peekable();
             sources.peek().is_none() || sources.any(|source| source.contains(caller))
         };
-        callers
-            .iter()
-            .all(is_refused)
-            .then_some((&refusal.key, &refusal.port))
+        callers.iter().all(is_refused).then_some((&refusal.key, &refusal.port))
     }
 }

@@ -119,13 +119,7 @@ pub fn build_streamed_services(
                 }
             }
             let frontends = frontends.collect();
-            (
-                key,
-                PortMapping {
-                    frontends,
-                    ..port.backends.clone()
-                },
-            )
+            (key, PortMapping { frontends, ..port.backends.clone() })
         });
         let mut ports: BTreeMap<_, _> = ports.collect();
         if is_over_budget {
@@ -179,19 +173,11 @@ fn build_blocking_port(
             ..Frontend::new(*protocol, Some(*address), Frontend::ALL_PORTS)
         }));
     }
-    PortMapping {
-        frontends,
-        ..PortMapping::default()
-    }
+    PortMapping { frontends, ..PortMapping::default() }
 }
 
 pub(crate) fn with_optional_frontends(mut port: PortMapping) -> PortMapping {
     let frontends = port.frontends.into_iter();
-    port.frontends = frontends
-        .map(|it| Frontend {
-            optional: true,
-            ..it
-        })
-        .collect();
+    port.frontends = frontends.map(|it| Frontend { optional: true, ..it }).collect();
     port
 }

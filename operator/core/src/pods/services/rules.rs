@@ -77,12 +77,10 @@ pub fn dnat_exempt_addresses(
             member.spec.bypass.iter().chain(exemptions)
         })
         .filter_map(|flow| flow.destination.as_ref());
-    let single_hosts = denied_networks
-        .chain(bypassed_networks)
-        .filter_map(|network| {
-            let network = parse_prefix(network).ok()?;
-            (network.prefix_len() == network.max_prefix_len()).then(|| network.addr())
-        });
+    let single_hosts = denied_networks.chain(bypassed_networks).filter_map(|network| {
+        let network = parse_prefix(network).ok()?;
+        (network.prefix_len() == network.max_prefix_len()).then(|| network.addr())
+    });
     let api_servers = environment.api_servers.iter();
     single_hosts
         .chain(environment.dns_servers.iter().copied())

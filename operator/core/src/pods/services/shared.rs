@@ -40,10 +40,7 @@ impl StreamedService {
     pub fn export(&self) -> impl Iterator<Item = (SharedPort, BTreeSet<SocketAddr>)> {
         self.shared_ports.iter().filter_map(|(key, shared)| {
             let ready = self.ports.get(key)?.endpoints.iter().filter(is_ready);
-            Some((
-                shared.clone(),
-                ready.map(|endpoint| endpoint.address).collect(),
-            ))
+            Some((shared.clone(), ready.map(|endpoint| endpoint.address).collect()))
         })
     }
 
@@ -57,11 +54,11 @@ impl StreamedService {
             (true, Sites::All) => remote.current.get(&name),
             (false, _) => remote.current.get(&name).or(remote.stale.get(&name)),
         };
-        port.endpoints
-            .extend(addresses?.iter().map(|address| Endpoint {
-                is_remote: true,
-                ..Endpoint::new(*address)
-            }));
+        port.endpoints.extend(
+            addresses?
+                .iter()
+                .map(|address| Endpoint { is_remote: true, ..Endpoint::new(*address) }),
+        );
         Some(port)
     }
 }

@@ -22,10 +22,7 @@ pub struct CsrDenial {
 
 impl CsrDenial {
     pub fn new(reason: &'static str, message: impl Into<String>) -> Self {
-        Self {
-            reason,
-            message: message.into(),
-        }
+        Self { reason, message: message.into() }
     }
 }
 
@@ -41,10 +38,7 @@ impl CertificateSubject {
             && !namespace.is_empty()
             && identity == pod::identity(member, namespace)
         {
-            return Ok(Self {
-                namespace: namespace.to_owned(),
-                member: member.to_owned(),
-            });
+            return Ok(Self { namespace: namespace.to_owned(), member: member.to_owned() });
         }
         let message = format!(
             "`{identity}` is not a GroupMember identity; request `{}`",

@@ -72,12 +72,7 @@ mod tests {
     fn reports_rejection_and_missing_sidecars_once() {
         let problems = [
             ConditionUpdate::new(CONDITION_STALLED, true, "InvalidReference", "no group"),
-            ConditionUpdate::new(
-                CONDITION_INJECTION_ALLOWED,
-                false,
-                "WebhookDisabled",
-                "no label",
-            ),
+            ConditionUpdate::new(CONDITION_INJECTION_ALLOWED, false, "WebhookDisabled", "no label"),
             ConditionUpdate::new(CONDITION_REGISTERED, false, REASON_NO_SIDECAR, "2 pods"),
             ConditionUpdate::new(CONDITION_TRAFFIC_UNENCRYPTED, true, "NoPermitRule", "1 pod"),
         ];

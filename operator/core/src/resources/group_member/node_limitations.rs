@@ -21,10 +21,7 @@ pub const REASON_NOT_IN_KERNEL: &str = "NotInKernel";
 pub fn list_conditions(
     members: &[GroupMember],
 ) -> impl Iterator<Item = (&GroupMember, &Condition)> {
-    let kinds = [
-        CONDITION_PLAINTEXT_AFTER_REBOOT,
-        CONDITION_KERNEL_FEATURE_MISSING,
-    ];
+    let kinds = [CONDITION_PLAINTEXT_AFTER_REBOOT, CONDITION_KERNEL_FEATURE_MISSING];
     members.iter().flat_map(move |member| {
         let conditions = member.status.iter().flat_map(|status| &status.conditions);
         conditions

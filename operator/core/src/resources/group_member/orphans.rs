@@ -37,8 +37,7 @@ pub fn find_orphaned_members<'a>(
 /// with a pre-shared key can claim any name.
 fn is_valid_pod_name(name: &str) -> bool {
     let allowed = |byte: u8| matches!(byte, b'a'..=b'z' | b'0'..=b'9' | b'-');
-    name.split('.')
-        .all(|label| !label.is_empty() && label.bytes().all(allowed))
+    name.split('.').all(|label| !label.is_empty() && label.bytes().all(allowed))
 }
 
 #[cfg(test)]

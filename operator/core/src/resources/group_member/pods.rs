@@ -60,18 +60,12 @@ pub fn is_leaving(pod: &Pod) -> bool {
 
 /// Returns whether the pod was created for a node agent, instead of joining later.
 pub fn has_readiness_gate(pod: &Pod) -> bool {
-    let mut gates = pod
-        .spec
-        .iter()
-        .flat_map(|spec| &spec.readiness_gates)
-        .flatten();
+    let mut gates = pod.spec.iter().flat_map(|spec| &spec.readiness_gates).flatten();
     gates.any(|gate| gate.condition_type == READINESS_GATE)
 }
 
 pub fn uses_host_network(pod: &Pod) -> bool {
-    pod.spec
-        .as_ref()
-        .is_some_and(|it| it.host_network == Some(true))
+    pod.spec.as_ref().is_some_and(|it| it.host_network == Some(true))
 }
 
 /// Returns the GroupMembers that `pod` was injected for, and those that select it now. The result
@@ -134,25 +128,15 @@ pub fn runs_sidecar_member(pod: &Pod) -> bool {
 /// requires.
 pub fn has_sidecar(pod: &Pod) -> bool {
     let sidecars = all_containers(pod).filter(|container| container.name == CONTAINER);
-    let added = sidecars.filter_map(|it| {
-        it.security_context
-            .as_ref()?
-            .capabilities
-            .as_ref()?
-            .add
-            .as_ref()
-    });
+    let added =
+        sidecars.filter_map(|it| it.security_context.as_ref()?.capabilities.as_ref()?.add.as_ref());
     added.flatten().any(|capability| capability == "NET_ADMIN")
 }
 
 /// Returns whether the injected init container is still waiting for the pod's encryption to be
 /// ready.
 fn is_init_container_waiting(pod: &Pod) -> bool {
-    let statuses = pod
-        .status
-        .iter()
-        .flat_map(|it| &it.init_container_statuses)
-        .flatten();
+    let statuses = pod.status.iter().flat_map(|it| &it.init_container_statuses).flatten();
     // Use `ready` to test for completion. Kubernetes marks an init container ready once it has
     // succeeded.
     let mut waiting = statuses.filter(|status| status.name == WAIT_CONTAINER);
@@ -185,12 +169,10 @@ pub fn owning_workload(pod: &Pod) -> Option<(&str, &str)> {
     // `<deployment>-<pod-template-hash>`.
     let hash =
         labels::get(&pod.metadata, "pod-template-hash").filter(|_| owner.kind == "ReplicaSet");
-    Some(
-        match hash.and_then(|it| owner.name.strip_suffix(it)?.strip_suffix('-')) {
-            Some(name) => ("Deployment", name),
-            None => (&owner.kind, &owner.name),
-        },
-    )
+    Some(match hash.and_then(|it| owner.name.strip_suffix(it)?.strip_suffix('-')) {
+        Some(name) => ("Deployment", name),
+        None => (&owner.kind, &owner.name),
+    })
 }
 
 /// Returns the name under which a pod's traffic is summed.
@@ -304,12 +286,8 @@ pub fn uninjected_pod_names<'a>(
 
 /// Returns whether the GroupMember named `member` selects `pod`.
 fn member_selects_pod(member: &str, members: &SelectorIndex<'_>, pod: &ObjectMeta) -> bool {
-    let matched = members
-        .members_for_pod(PodLabels::from_metadata(pod))
-        .unwrap_or_default();
-    let mut names = matched
-        .iter()
-        .map(|candidate| candidate.metadata.name.as_deref());
+    let matched = members.members_for_pod(PodLabels::from_metadata(pod)).unwrap_or_default();
+    let mut names = matched.iter().map(|candidate| candidate.metadata.name.as_deref());
     names.any(|name| name == Some(member))
 }
 
@@ -368,11 +346,7 @@ impl MemberPod {
     }
 
     pub fn pod_name(&self, namespace: &str) -> PodName {
-        PodName {
-            namespace: namespace.to_owned(),
-            name: self.name.clone(),
-            uid: self.uid.clone(),
-        }
+        PodName { namespace: namespace.to_owned(), name: self.name.clone(), uid: self.uid.clone() }
     }
 
     /// Returns whether the pod is ready (has keys) and is registered with a key server.

@@ -61,30 +61,18 @@ pub fn find_uncovered_pods<'a>(
     };
     // Skip the check if the member uses an interface other than `eth0`. The pod status lists only
     // the addresses of `eth0`.
-    if sends_plaintext
-        || spec
-            .interfaces
-            .iter()
-            .any(|name| name != PRIMARY_POD_INTERFACE)
-    {
+    if sends_plaintext || spec.interfaces.iter().any(|name| name != PRIMARY_POD_INTERFACE) {
         return Vec::new();
     }
-    let (permits, denies): (Vec<&Rule>, Vec<&Rule>) = policy
-        .rules()
-        .partition(|rule| rule.action == Action::Permit);
+    let (permits, denies): (Vec<&Rule>, Vec<&Rule>) =
+        policy.rules().partition(|rule| rule.action == Action::Permit);
     if permits.iter().all(|rule| is_multicast(rule)) {
         return Vec::new();
     }
-    let exceptions: Vec<Rule> = spec
-        .bypass
-        .iter()
-        .flat_map(bypass_flow_to_deny_rules)
-        .collect();
+    let exceptions: Vec<Rule> = spec.bypass.iter().flat_map(bypass_flow_to_deny_rules).collect();
     let is_exempt = |address: IpAddr| {
         let host = IpNet::from(address);
-        let peers = permits
-            .iter()
-            .flat_map(|rule| [rule.source, rule.destination]);
+        let peers = permits.iter().flat_map(|rule| [rule.source, rule.destination]);
         let peers: Vec<IpNet> = peers.chain([host]).collect();
         denies.iter().copied().chain(&exceptions).any(|deny| {
             let exempts = |source, destination| {
@@ -106,9 +94,8 @@ pub fn find_uncovered_pods<'a>(
         .iter()
         .map(|entry| {
             let all = entry.addresses.iter().copied();
-            let addresses: Vec<IpAddr> = all
-                .filter(|address| !is_covered(*address) && !is_exempt(*address))
-                .collect();
+            let addresses: Vec<IpAddr> =
+                all.filter(|address| !is_covered(*address) && !is_exempt(*address)).collect();
             UncoveredPod {
                 pod: &entry.pod,
                 fully_uncovered: addresses.len() == entry.addresses.len(),
@@ -134,14 +121,11 @@ pub fn build_unencrypted_traffic_condition(
         found.retain(|pod| pod.fully_uncovered);
         reason = REASON_NO_PERMIT_RULE;
     }
-    let (association, rule) = policy
-        .security_associations
-        .iter()
-        .find_map(|association| {
-            let mut rules = association.rules.iter();
-            let rule = rules.find(|rule| rule.action == Action::Permit && !is_multicast(rule))?;
-            Some((&association.name, rule))
-        })?;
+    let (association, rule) = policy.security_associations.iter().find_map(|association| {
+        let mut rules = association.rules.iter();
+        let rule = rules.find(|rule| rule.action == Action::Permit && !is_multicast(rule))?;
+        Some((&association.name, rule))
+    })?;
     let with_addresses =
         |pod: &UncoveredPod<'_>| format!("`{}` ({})", pod.pod, join(&pod.addresses, ", "));
     let pods = join_truncated(found.iter().map(with_addresses))?;
@@ -149,12 +133,7 @@ pub fn build_unencrypted_traffic_condition(
         "no Permit rule of group `{}` covers the address of {pods}: traffic from these addresses is not encrypted; add the pod network to `source` and `destination` under `spec.rules` of SecurityAssociation `{association}`, whose rule `{}` is from {} to {}, or add a rule with `action: Deny` if the traffic should stay unencrypted",
         policy.name, rule.name, rule.source, rule.destination
     );
-    Some(ConditionUpdate::new(
-        CONDITION_TRAFFIC_UNENCRYPTED,
-        true,
-        reason,
-        message,
-    ))
+    Some(ConditionUpdate::new(CONDITION_TRAFFIC_UNENCRYPTED, true, reason, message))
 }
 
 /// Returns the `TrafficInClear` condition of a gateway or VM that is not on the roster, if the group

@@ -42,9 +42,7 @@ pub fn build_no_matching_pods_condition(
             let role = pod.get(labels::ROLE_LABEL).map(String::as_str);
             role != Some(labels::ROLE_KEY_SERVER)
         });
-        let found = workload_labels
-            .flatten()
-            .filter(|(label, _)| include(label));
+        let found = workload_labels.flatten().filter(|(label, _)| include(label));
         join_truncated(sorted_unique(found.map(format_label)))
     };
     // First suggest pod labels that use the same keys as the selector. A wrong value is the most
@@ -57,15 +55,9 @@ pub fn build_no_matching_pods_condition(
         None => "the namespace has no other pods".to_owned(),
     };
     let (required, field) = if selector.match_expressions.is_empty() {
-        (
-            join(match_labels.iter().map(format_label), " and "),
-            "spec.podSelector.matchLabels",
-        )
+        (join(match_labels.iter().map(format_label), " and "), "spec.podSelector.matchLabels")
     } else {
-        (
-            format!("`{}`", labels::format_pod_selector(selector)),
-            "spec.podSelector",
-        )
+        (format!("`{}`", labels::format_pod_selector(selector)), "spec.podSelector")
     };
     let message = format!(
         "there is no pod with {required} yet; {hint}; unless such pods will be created later, correct `{field}`"

@@ -84,8 +84,7 @@ pub struct MemberStatusInputs<'a> {
 impl MemberStatusInputs<'_> {
     /// Returns the ID of the referenced group.
     fn group_id(&self) -> Option<u32> {
-        self.group
-            .and_then(|group| u32::try_from(group.spec.group_id).ok())
+        self.group.and_then(|group| u32::try_from(group.spec.group_id).ok())
     }
 }
 
@@ -117,11 +116,8 @@ pub fn compute_status_with_conditions(
     let previous = inputs.member.status.clone().unwrap_or_default();
     let generation = inputs.member.metadata.generation.unwrap_or(0);
     let now = truncate_to_seconds(&inputs.now);
-    let health: Vec<PodHealth<'_>> = inputs
-        .pods
-        .iter()
-        .map(|pod| evaluate_pod_health(inputs, pod))
-        .collect();
+    let health: Vec<PodHealth<'_>> =
+        inputs.pods.iter().map(|pod| evaluate_pod_health(inputs, pod)).collect();
     let count = |predicate: fn(&PodHealth<'_>) -> bool| {
         i32::try_from(health.iter().filter(|pod| predicate(pod)).count()).unwrap_or(i32::MAX)
     };
@@ -159,10 +155,7 @@ fn format_selector(member: &GroupMember) -> Option<String> {
 /// Returns the addresses of the first `MAX_ADDRESSES_IN_STATUS` pods. Sorts by pod name, because
 /// the watch order is not stable.
 fn pod_addresses_for_status(pods: &[MemberPod]) -> Vec<String> {
-    let mut known: Vec<_> = pods
-        .iter()
-        .filter_map(|pod| Some((&pod.name, pod.address?)))
-        .collect();
+    let mut known: Vec<_> = pods.iter().filter_map(|pod| Some((&pod.name, pod.address?))).collect();
     known.sort_unstable();
     let first = known.into_iter().take(MAX_ADDRESSES_IN_STATUS);
     first.map(|(_, address)| address.to_string()).collect()
@@ -184,9 +177,8 @@ fn evaluate_pod_health<'a>(inputs: &MemberStatusInputs<'a>, pod: &'a MemberPod) 
         && cut_off.is_none();
     let fail_closed = inputs.member.spec.failure_mode == FailureMode::FailClosed;
     let reason = (!registered).then(|| {
-        let reported = group_report
-            .map(|group| group.reason.clone())
-            .filter(|reason| !reason.is_empty());
+        let reported =
+            group_report.map(|group| group.reason.clone()).filter(|reason| !reason.is_empty());
         // The last report of a pod is out of date once its node or its agent is down.
         let is_node_problem = |reason: &String| {
             [REASON_NODE_NOT_READY, REASON_NODE_AGENT_UNAVAILABLE].contains(&reason.as_str())
@@ -208,10 +200,7 @@ fn evaluate_pod_health<'a>(inputs: &MemberStatusInputs<'a>, pod: &'a MemberPod) 
         pod,
         registered,
         stale,
-        outdated: pod
-            .sidecar_image
-            .as_deref()
-            .is_some_and(|image| image != inputs.sidecar_image),
+        outdated: pod.sidecar_image.as_deref().is_some_and(|image| image != inputs.sidecar_image),
         fail_closed_active: !registered
             && report.map_or(fail_closed, |report| report.fail_closed_active),
         exposed: !registered && group_report.is_some_and(|group| group.exposed),
@@ -225,13 +214,8 @@ fn build_condition_updates(
     pods: &[PodHealth<'_>],
     mut extra_conditions: Vec<ConditionUpdate>,
 ) -> Vec<ConditionUpdate> {
-    let registered = extra_conditions
-        .extract_if(.., |it| it.kind == CONDITION_REGISTERED)
-        .next();
-    let healthy = registered
-        .as_ref()
-        .map_or("all pods are healthy", |it| &it.message)
-        .to_owned();
+    let registered = extra_conditions.extract_if(.., |it| it.kind == CONDITION_REGISTERED).next();
+    let healthy = registered.as_ref().map_or("all pods are healthy", |it| &it.message).to_owned();
     let parts = [
         inputs.injection.clone(),
         registered.unwrap_or_else(|| build_registered_condition(inputs, pods)),
@@ -243,38 +227,22 @@ fn build_condition_updates(
             RejectionReason::NotAllowed => rejection.reason.as_str(),
             _ => "InvalidReference",
         };
-        ConditionUpdate::new(
-            CONDITION_STALLED,
-            true,
-            reason,
-            rejection.format_field_and_message(),
-        )
+        ConditionUpdate::new(CONDITION_STALLED, true, reason, rejection.format_field_and_message())
     });
     // Ignore outdated sidecars when computing `Ready`. They still work, and a pod restart replaces
     // them.
-    let leaving = extra_conditions
-        .iter()
-        .find(|condition| condition.kind == CONDITION_LEAVING);
-    let problem = stalled
-        .iter()
-        .chain(&parts)
-        .chain(&extra_conditions)
-        .find(|part| {
-            (part.status == ConditionStatus::False && part.kind != CONDITION_VERSION_CURRENT)
-                || part.kind == CONDITION_STALLED
-                || part.reason == REASON_NO_PERMIT_RULE
-        });
+    let leaving = extra_conditions.iter().find(|condition| condition.kind == CONDITION_LEAVING);
+    let problem = stalled.iter().chain(&parts).chain(&extra_conditions).find(|part| {
+        (part.status == ConditionStatus::False && part.kind != CONDITION_VERSION_CURRENT)
+            || part.kind == CONDITION_STALLED
+            || part.reason == REASON_NO_PERMIT_RULE
+    });
     let ready = match leaving.or(problem) {
-        Some(problem) => ConditionUpdate::new(
-            CONDITION_READY,
-            false,
-            problem.reason,
-            problem.message.clone(),
-        ),
+        Some(problem) => {
+            ConditionUpdate::new(CONDITION_READY, false, problem.reason, problem.message.clone())
+        }
         None => {
-            let no_match = extra_conditions
-                .iter()
-                .find(|it| it.kind == CONDITION_NO_MATCHING_PODS);
+            let no_match = extra_conditions.iter().find(|it| it.kind == CONDITION_NO_MATCHING_PODS);
             let mut messages = vec![no_match.map_or(healthy, |no_match| no_match.message.clone())];
             let partial_coverage = extra_conditions
                 .iter()
@@ -285,20 +253,12 @@ fn build_condition_updates(
             ConditionUpdate::new(CONDITION_READY, true, "Ready", messages.join("; "))
         }
     };
-    let is_stalled = stalled
-        .iter()
-        .chain(&extra_conditions)
-        .any(|it| it.kind == CONDITION_STALLED);
+    let is_stalled = stalled.iter().chain(&extra_conditions).any(|it| it.kind == CONDITION_STALLED);
     let has_left =
         leaving.is_some_and(|condition| condition.reason == leaving_reason(LeavingPhase::Left));
     let reconciling =
         (!is_stalled && !has_left && ready.status == ConditionStatus::False).then(|| {
-            ConditionUpdate::new(
-                CONDITION_RECONCILING,
-                true,
-                "Provisioning",
-                ready.message.clone(),
-            )
+            ConditionUpdate::new(CONDITION_RECONCILING, true, "Provisioning", ready.message.clone())
         });
     let mut updates = vec![ready];
     updates.extend(parts);
@@ -306,10 +266,7 @@ fn build_condition_updates(
     updates.extend(stalled);
     updates.extend(build_sidecar_too_old_condition(inputs));
     updates.extend(build_multicast_unavailable_condition(inputs));
-    updates.extend(node_limitations::build_conditions(
-        inputs.pods,
-        inputs.reports,
-    ));
+    updates.extend(node_limitations::build_conditions(inputs.pods, inputs.reports));
     updates.extend(extra_conditions);
     updates
 }
@@ -320,10 +277,8 @@ fn build_policy_in_sync_condition(
 ) -> ConditionUpdate {
     let stale = pods.iter().filter(|pod| pod.stale).count();
     if stale > 0 {
-        let message = format!(
-            "{} did not acknowledge the last rekey",
-            counted(stale, "pod", "pods")
-        );
+        let message =
+            format!("{} did not acknowledge the last rekey", counted(stale, "pod", "pods"));
         return ConditionUpdate::new(CONDITION_POLICY_IN_SYNC, false, "StalePolicy", message);
     }
     let (reason, message) = match desired_direction(inputs.member) {
@@ -354,10 +309,7 @@ fn build_version_current_condition(pods: &[PodHealth<'_>]) -> ConditionUpdate {
 fn build_sidecar_too_old_condition(inputs: &MemberStatusInputs<'_>) -> Option<ConditionUpdate> {
     let reported = inputs.pods.iter().filter_map(|pod| {
         let report = inputs.reports.get(&pod.uid)?;
-        Some(ReportedVersion {
-            name: &pod.name,
-            version: &report.version,
-        })
+        Some(ReportedVersion { name: &pod.name, version: &report.version })
     });
     versions::describe_outdated_members(reported, inputs.group?, inputs.member)
         .or_else(|| describe_pods_without_network_policy_support(inputs))
@@ -408,12 +360,7 @@ fn build_multicast_unavailable_condition(
         "rekeys use multicast, which `{interface}` does not support in {affected}; these pods re-register before their keys expire; enable multicast on the interface, or set `rekey.transport: Unicast` in the group"
     );
     let reason = "InterfaceWithoutMulticast";
-    Some(ConditionUpdate::new(
-        CONDITION_MULTICAST_UNAVAILABLE,
-        true,
-        reason,
-        message,
-    ))
+    Some(ConditionUpdate::new(CONDITION_MULTICAST_UNAVAILABLE, true, reason, message))
 }
 
 /// Returns up to `MAX_UNHEALTHY_PODS` unhealthy pods, each with the time at which its problem was
@@ -423,15 +370,12 @@ fn list_unhealthy_pods(
     previous: &[UnhealthyPod],
     now: &Time,
 ) -> Vec<UnhealthyPod> {
-    let faulty = pods
-        .iter()
-        .filter_map(|pod| Some((&pod.pod.name, pod.reason.as_ref()?)));
+    let faulty = pods.iter().filter_map(|pod| Some((&pod.pod.name, pod.reason.as_ref()?)));
     faulty
         .take(MAX_UNHEALTHY_PODS)
         .map(|(name, reason)| {
-            let known = previous
-                .iter()
-                .find(|known| known.pod_name == *name && known.reason == *reason);
+            let known =
+                previous.iter().find(|known| known.pod_name == *name && known.reason == *reason);
             UnhealthyPod {
                 pod_name: name.clone(),
                 reason: reason.clone(),

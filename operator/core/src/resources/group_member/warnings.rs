@@ -77,9 +77,7 @@ fn build_admin_lockout_warnings(member: &GroupMember) -> Vec<String> {
 /// Returns whether the outbound `flow` matches responses from the machine's SSH or HTTPS server.
 fn is_management_flow(flow: &Flow) -> bool {
     let matches_tcp = match flow.protocol {
-        Protocol::Any => flow
-            .protocol_number
-            .is_none_or(|number| number == IPPROTO_TCP),
+        Protocol::Any => flow.protocol_number.is_none_or(|number| number == IPPROTO_TCP),
         protocol => protocol == Protocol::Tcp,
     };
     matches_tcp
@@ -113,18 +111,11 @@ fn build_blocked_bypass_warnings(member: &GroupMember) -> Vec<String> {
         return Vec::new();
     }
     let same = |left: &Flow, right: &Flow| {
-        let renamed = Flow {
-            name: right.name.clone(),
-            ..left.clone()
-        };
+        let renamed = Flow { name: right.name.clone(), ..left.clone() };
         renamed == *right
     };
-    let is_blocked = |flow: &&Flow| {
-        !fail_closed
-            .allow_clear
-            .iter()
-            .any(|allowed| same(flow, allowed))
-    };
+    let is_blocked =
+        |flow: &&Flow| !fail_closed.allow_clear.iter().any(|allowed| same(flow, allowed));
     spec.bypass
         .iter()
         .filter(is_blocked)

@@ -76,10 +76,7 @@ impl HostObservation<'_> {
         }
         let reported = self.report.as_ref().and_then(|it| it.groups.first());
         let is_ready = reported.is_none_or(|it| it.registered);
-        let message = match (
-            self.is_registered.or(reported.map(|it| it.registered)),
-            reported,
-        ) {
+        let message = match (self.is_registered.or(reported.map(|it| it.registered)), reported) {
             (Some(true), _) if is_ready && super::is_on_roster(self.member) => return None,
             (_, Some(group)) if !group.reason.is_empty() => {
                 format!("the host has no keys: {}", group.reason)

@@ -12,19 +12,11 @@ use crate::resources::group_sharing::{GroupKey, is_cross_namespace};
 use crate::resources::rejection::{Rejectable, Rejection, RejectionReason};
 
 fn reject_addresses(member: &GroupMember, message: impl Into<String>) -> Result<(), Rejection> {
-    Err(member.reject(
-        "spec.host.addresses",
-        RejectionReason::InvalidValue,
-        message.into(),
-    ))
+    Err(member.reject("spec.host.addresses", RejectionReason::InvalidValue, message.into()))
 }
 
 fn claimed_networks(member: &GroupMember) -> Vec<IpNet> {
-    member
-        .spec
-        .host
-        .as_ref()
-        .map_or_else(Vec::new, |it| parse_networks(&it.addresses))
+    member.spec.host.as_ref().map_or_else(Vec::new, |it| parse_networks(&it.addresses))
 }
 
 fn overlaps(left: &IpNet, right: &IpNet) -> bool {
@@ -55,21 +47,14 @@ pub(crate) fn check_spec(member: &GroupMember, group: &GetVpnGroup) -> Result<()
                 format!("{network} is not a routable unicast network"),
             );
         }
-        if !claimed
-            .iter()
-            .filter_map(single_address)
-            .any(|it| it.is_ipv4() == address.is_ipv4())
-        {
+        if !claimed.iter().filter_map(single_address).any(|it| it.is_ipv4() == address.is_ipv4()) {
             return reject_addresses(
                 member,
                 format!("add the address of the gateway of {network}, as a /32 or /128"),
             );
         }
         let is_prefix = single_address(network).is_none();
-        if let Some(pods) = pod_networks
-            .iter()
-            .find(|it| is_prefix && overlaps(it, network))
-        {
+        if let Some(pods) = pod_networks.iter().find(|it| is_prefix && overlaps(it, network)) {
             return reject_addresses(
                 member,
                 format!("{network} overlaps with the pod network {pods}"),
@@ -95,23 +80,14 @@ pub fn check_overlaps(
             );
         }
     }
-    let age = |it: &GroupMember| {
-        (
-            it.metadata.creation_timestamp.clone(),
-            it.metadata.name.clone(),
-        )
-    };
+    let age = |it: &GroupMember| (it.metadata.creation_timestamp.clone(), it.metadata.name.clone());
     for other in members.iter().filter(|it| {
         it.metadata.name != member.metadata.name
             && GroupKey::from_member(it) == GroupKey::from_member(member)
     }) {
         // If two hosts claim an address at once, the older one gets it.
         let mut taken = networks(other);
-        taken.extend(
-            claimed_networks(other)
-                .into_iter()
-                .filter(|_| age(other) < age(member)),
-        );
+        taken.extend(claimed_networks(other).into_iter().filter(|_| age(other) < age(member)));
         let conflicts = |own: &&IpNet| {
             taken
                 .iter()
@@ -134,15 +110,9 @@ pub fn check_support<'a>(
     member: &GroupMember,
     outdated: impl Iterator<Item = (&'a str, &'a str)>,
 ) -> Result<(), Rejection> {
-    let is_gateway = member
-        .spec
-        .host
-        .as_ref()
-        .is_some_and(|it| has_prefixes(&it.addresses));
+    let is_gateway = member.spec.host.as_ref().is_some_and(|it| has_prefixes(&it.addresses));
     match join_truncated(
-        outdated
-            .filter(|_| is_gateway)
-            .map(|(namespace, name)| format!("`{namespace}/{name}`")),
+        outdated.filter(|_| is_gateway).map(|(namespace, name)| format!("`{namespace}/{name}`")),
     ) {
         Some(pods) => reject_addresses(
             member,

@@ -34,10 +34,7 @@ pub(super) fn build_authorization(group: &GetVpnGroup) -> Result<Authorization, 
     // identity. Allow all IP address identities. This wildcard never admits a member that
     // authenticates with a certificate.
     if !identities.is_empty() && group.spec.registration.gdoi.mode != GdoiMode::Disabled {
-        identities.extend(build_identity_patterns(
-            IdentityKind::Address,
-            &["*".to_owned()],
-        ));
+        identities.extend(build_identity_patterns(IdentityKind::Address, &["*".to_owned()]));
     }
     let addresses = authorization
         .addresses
@@ -46,10 +43,7 @@ pub(super) fn build_authorization(group: &GetVpnGroup) -> Result<Authorization, 
             flow::parse_prefix(cidr).map_err(|_| BuildError::AuthorizedCidr(cidr.0.clone()))
         })
         .collect::<Result<_, _>>()?;
-    Ok(Authorization {
-        identities,
-        addresses,
-    })
+    Ok(Authorization { identities, addresses })
 }
 
 /// Restricts `authorization` to certificates whose subject contains this group's name.
@@ -82,11 +76,7 @@ pub fn restrict_to_namespaces(
         let names: Vec<String> = suffixes.iter().map(|it| format!("*{it}")).collect();
         let subjects =
             restrict_subject_patterns_to_group(group, &[build_subject_pattern("*")], &suffixes);
-        [
-            build_identity_patterns(IdentityKind::Fqdn, &names),
-            subjects,
-        ]
-        .concat()
+        [build_identity_patterns(IdentityKind::Fqdn, &names), subjects].concat()
     } else {
         restrict_subject_patterns_to_group(group, &authorization.identities, &suffixes)
     };
@@ -105,11 +95,8 @@ fn restrict_subject_patterns_to_group(
     for suffix in suffixes {
         let subject = names::member_subject(suffix, namespace, &name_or_empty(&group.metadata));
         let suffix = subject.trim_start_matches("CN=");
-        subjects.extend(
-            allowed
-                .iter()
-                .flat_map(|it| restrict_pattern_to_suffix(&it.value, suffix)),
-        );
+        subjects
+            .extend(allowed.iter().flat_map(|it| restrict_pattern_to_suffix(&it.value, suffix)));
     }
     build_identity_patterns(IdentityKind::DistinguishedName, &subjects)
 }
@@ -140,10 +127,7 @@ fn restrict_pattern_to_suffix(pattern: &str, suffix: &str) -> Vec<String> {
 }
 
 fn build_subject_pattern(pattern: &str) -> IdentityPattern {
-    IdentityPattern {
-        kind: IdentityKind::DistinguishedName,
-        value: pattern.to_owned(),
-    }
+    IdentityPattern { kind: IdentityKind::DistinguishedName, value: pattern.to_owned() }
 }
 
 fn build_identity_patterns<'a>(
@@ -151,12 +135,7 @@ fn build_identity_patterns<'a>(
     values: impl IntoIterator<Item = &'a String>,
 ) -> Vec<IdentityPattern> {
     let values = values.into_iter();
-    values
-        .map(|value| IdentityPattern {
-            kind,
-            value: value.clone(),
-        })
-        .collect()
+    values.map(|value| IdentityPattern { kind, value: value.clone() }).collect()
 }
 
 #[cfg(test)]
@@ -172,15 +151,11 @@ mod tests {
             ("CN=web-*,O=getvpn", "CN=web-*,OU=wan.b,O=getvpn"),
             ("CN=x,OU=wan.b,O=getvpn", "CN=x,OU=wan.b,O=getvpn"),
             // These patterns match no member of the group.
-            (
-                "CN=*,OU=wan.a,O=getvpn",
-                "CN=*,OU=wan.a,O=getvpn,OU=wan.b,O=getvpn",
-            ),
+            ("CN=*,OU=wan.a,O=getvpn", "CN=*,OU=wan.a,O=getvpn,OU=wan.b,O=getvpn"),
             ("CN=*,O=Example", "CN=*,O=Example,OU=wan.b,O=getvpn"),
         ] {
-            let found: BTreeSet<String> = restrict_pattern_to_suffix(pattern, group_suffix)
-                .into_iter()
-                .collect();
+            let found: BTreeSet<String> =
+                restrict_pattern_to_suffix(pattern, group_suffix).into_iter().collect();
             let found: Vec<&str> = found.iter().map(String::as_str).collect();
             assert_eq!(found, [expected], "{pattern}");
         }

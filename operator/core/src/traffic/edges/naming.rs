@@ -24,10 +24,7 @@ pub enum Owner<'a> {
 }
 
 pub fn preset_label(preset: Preset) -> String {
-    format!(
-        "preset {}",
-        serde_json::json!(preset).as_str().unwrap_or_default()
-    )
+    format!("preset {}", serde_json::json!(preset).as_str().unwrap_or_default())
 }
 
 pub fn is_preset_label(label: &str) -> bool {
@@ -65,9 +62,7 @@ pub fn build_edge(
         None => (PeerKind::Overflow, String::new()),
         // Probes can come from an address that the Node does not list.
         Some(_)
-            if exception
-                .as_ref()
-                .is_some_and(|it| *it == preset_label(Preset::KubeletProbes)) =>
+            if exception.as_ref().is_some_and(|it| *it == preset_label(Preset::KubeletProbes)) =>
         {
             (PeerKind::Node, String::new())
         }
@@ -90,11 +85,7 @@ pub fn build_edge(
     };
     Edge {
         workload: format!("{:.MAX_NAME_CHARS$}", pod.owner),
-        keying: if flow.pair_keys {
-            Keying::Pairs
-        } else {
-            Keying::Group
-        },
+        keying: if flow.pair_keys { Keying::Pairs } else { Keying::Group },
         direction: flow.direction,
         peer_kind,
         peer,
@@ -103,11 +94,10 @@ pub fn build_edge(
         treatment: flow.treatment,
         exception,
         // Only known labels are stored, so a member cannot put its own text into the status.
-        drop_reason: flow.drop_reason.as_deref().map(|label| {
-            DropKind::find(label)
-                .map_or("other", |kind| kind.label)
-                .to_owned()
-        }),
+        drop_reason: flow
+            .drop_reason
+            .as_deref()
+            .map(|label| DropKind::find(label).map_or("other", |kind| kind.label).to_owned()),
         relation: None,
         bytes: bytes.try_into().unwrap_or(i64::MAX),
     }
@@ -125,27 +115,16 @@ fn name_bypass(members: &[&GroupMember], entry: &str) -> Option<String> {
             .iter()
             .find(|it| it.name == entry)
             .map(|it| bypass_label("bypass", &it.name));
-        let for_pods = member
-            .spec
-            .bypass_pods
-            .iter()
-            .find(|it| it.name == without_suffix(entry));
+        let for_pods = member.spec.bypass_pods.iter().find(|it| it.name == without_suffix(entry));
         listed.or(for_pods.map(|it| bypass_label("bypassPods", &it.name)))
     })
 }
 
 fn name_deny_rule(policy: &GroupPolicy, pod: &Identity, flow: &CountedFlow) -> Option<String> {
     let peer = flow.peer?;
-    let own = pod
-        .addresses
-        .iter()
-        .copied()
-        .find(|it| it.is_ipv4() == peer.is_ipv4())?;
-    let (client, server) = if flow.direction == FlowDirection::Outbound {
-        (own, peer)
-    } else {
-        (peer, own)
-    };
+    let own = pod.addresses.iter().copied().find(|it| it.is_ipv4() == peer.is_ipv4())?;
+    let (client, server) =
+        if flow.direction == FlowDirection::Outbound { (own, peer) } else { (peer, own) };
     let (association, rule) = rules_in_order(policy).into_iter().find(|(_, rule)| {
         rule.action == Action::Deny
             && rule.matches_pods(client, server)

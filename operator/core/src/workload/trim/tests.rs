@@ -44,10 +44,7 @@ fn size_in_memory(pod: &Pod) -> usize {
 /// Returns a running pod of a Deployment with a sidecar, an init container and five volumes.
 fn application_pod() -> Value {
     let repeat = |count, item: fn(usize) -> Value| Vec::from_iter((0..count).map(item));
-    let mounts = repeat(
-        5,
-        |it| json!({ "name": format!("volume-{it}"), "mountPath": "/data" }),
-    );
+    let mounts = repeat(5, |it| json!({ "name": format!("volume-{it}"), "mountPath": "/data" }));
     let resources = json!({ "requests": { "cpu": "1" }, "limits": { "memory": "1Gi" } });
     let container = |name: &str| {
         json!({

@@ -56,17 +56,9 @@ fn violations_in_namespace(
     labels: &Value,
 ) -> Option<Vec<String>> {
     let namespace = json!({ "metadata": { "labels": labels } });
-    let mut bindings = vec![
-        ("object", pod.clone()),
-        ("params", params),
-        ("namespaceObject", namespace),
-    ];
-    let list = |field: &str| {
-        policy["spec"][field]
-            .as_array()
-            .cloned()
-            .unwrap_or_default()
-    };
+    let mut bindings =
+        vec![("object", pod.clone()), ("params", params), ("namespaceObject", namespace)];
+    let list = |field: &str| policy["spec"][field].as_array().cloned().unwrap_or_default();
     let is_true = |value: cel::Value| match value {
         cel::Value::Bool(passes) => passes,
         other => panic!("not a boolean: {other:?}"),
@@ -83,9 +75,7 @@ fn violations_in_namespace(
         variables[name] = value.json().expect("plain data");
     }
     let passes = |entry: &Value| is_true(evaluate(&entry["expression"], &bindings));
-    let failed = list("validations")
-        .into_iter()
-        .filter(|entry| !passes(entry));
+    let failed = list("validations").into_iter().filter(|entry| !passes(entry));
     let message = |entry: Value| match entry["message"].as_str() {
         Some(message) => message.to_owned(),
         None => match evaluate(&entry["messageExpression"], &bindings) {
@@ -106,10 +96,7 @@ fn accepts_intact_sidecar_and_ignores_other_pods() {
     assert_eq!(violations(&policy, &injected_pod(), None), Some(vec![]));
     assert_eq!(violations(&policy, &phone(), None), None);
     let mut bare = phone();
-    bare["metadata"]
-        .as_object_mut()
-        .expect("a map")
-        .remove("labels");
+    bare["metadata"].as_object_mut().expect("a map").remove("labels");
     assert_eq!(violations(&policy, &bare, None), None);
 }
 
@@ -121,10 +108,7 @@ fn rejects_annotated_pod_without_sidecar_unless_exempt() {
     let messages = violations(&policy, &annotated, None).expect("the policy matches");
     assert_eq!(messages.len(), 1, "{messages:?}");
     assert!(messages[0].contains("has no sidecar"), "{messages:?}");
-    let intact = apply_patch(
-        &annotated,
-        &expect_patch(decide_pod(&annotated, &template())),
-    );
+    let intact = apply_patch(&annotated, &expect_patch(decide_pod(&annotated, &template())));
     assert_eq!(violations(&policy, &intact, None), Some(vec![]));
 
     let changes: [fn(&mut Value); 5] = [
@@ -146,11 +130,7 @@ fn rejects_each_sidecar_defect_like_the_webhook() {
     let policy = policy("getvpn-intact-sidecar");
     let sidecar = "/spec/initContainers/0";
     let cases: [(&str, &str, Value); 6] = [
-        (
-            "has no sidecar",
-            "/spec/initContainers",
-            json!([{ "name": "migrate" }]),
-        ),
+        ("has no sidecar", "/spec/initContainers", json!([{ "name": "migrate" }])),
         (
             "Istio put a container before it",
             "/spec/initContainers",
@@ -195,10 +175,8 @@ fn rejects_selected_pod_that_bypassed_the_webhook() {
     let policy = policy("getvpn-members-have-a-sidecar");
     let objects = objects();
     let by_name = |name: &str| {
-        let member = objects
-            .members
-            .iter()
-            .find(|member| member.metadata.name.as_deref() == Some(name));
+        let member =
+            objects.members.iter().find(|member| member.metadata.name.as_deref() == Some(name));
         member.expect("a member")
     };
     let phones = by_name("phones");
@@ -210,17 +188,11 @@ fn rejects_selected_pod_that_bypassed_the_webhook() {
     let mut fax = phone();
     fax["metadata"]["labels"] = json!({ "app": "fax" });
     assert_eq!(violations(&policy, &fax, Some(phones)), Some(vec![]));
-    assert_eq!(
-        violations(&policy, &phone(), Some(by_name("files"))),
-        Some(vec![])
-    );
+    assert_eq!(violations(&policy, &phone(), Some(by_name("files"))), Some(vec![]));
     // An empty selector matches all pods, as in the webhook.
     let mut all = phones.clone();
     all.spec.pod_selector = Some(crds::v1alpha1::PodSelector::default());
-    assert_eq!(
-        violations(&policy, &fax, Some(&all)).map(|messages| messages.len()),
-        Some(1)
-    );
+    assert_eq!(violations(&policy, &fax, Some(&all)).map(|messages| messages.len()), Some(1));
 }
 
 #[test]
@@ -248,44 +220,26 @@ fn accepts_pods_that_the_webhook_exempts() {
 fn node_member_pod_must_wait_for_its_member_and_must_keep_its_annotation() {
     let objects = node_placement_objects();
     let member = objects.members.first();
-    let pod = apply_patch(
-        &phone(),
-        &expect_patch(decide_pod_with(&phone(), &template(), &objects)),
-    );
+    let pod =
+        apply_patch(&phone(), &expect_patch(decide_pod_with(&phone(), &template(), &objects)));
     let intact = policy("getvpn-intact-sidecar");
     let selected = policy("getvpn-members-have-a-sidecar");
     assert_eq!(violations(&intact, &pod, None), Some(vec![]));
     assert_eq!(violations(&selected, &pod, member), None);
     let mut anywhere = pod.clone();
     anywhere["spec"]["initContainers"] = json!([]);
-    assert_eq!(
-        violations(&intact, &anywhere, None)
-            .expect("the policy matches")
-            .len(),
-        1
-    );
-    assert_eq!(
-        violations(&selected, &anywhere, member)
-            .expect("the policy matches")
-            .len(),
-        1
-    );
+    assert_eq!(violations(&intact, &anywhere, None).expect("the policy matches").len(), 1);
+    assert_eq!(violations(&selected, &anywhere, member).expect("the policy matches").len(), 1);
     anywhere["spec"]["nodeSelector"] = json!({ "getvpn.dev/node-agent": "ready" });
     assert_eq!(violations(&intact, &anywhere, None), Some(vec![]));
     assert_eq!(violations(&selected, &anywhere, member), None);
 
     let stays = policy("getvpn-node-members-stay");
-    assert_eq!(
-        stays["spec"]["matchConstraints"].get("namespaceSelector"),
-        None
-    );
+    assert_eq!(stays["spec"]["matchConstraints"].get("namespaceSelector"), None);
     let allows_update_by = |user: &str, after: &Value| {
         let request = json!({ "userInfo": { "username": user } });
-        let bindings = [
-            ("oldObject", pod.clone()),
-            ("object", after.clone()),
-            ("request", request),
-        ];
+        let bindings =
+            [("oldObject", pod.clone()), ("object", after.clone()), ("request", request)];
         evaluate(&stays["spec"]["validations"][0]["expression"], &bindings)
             == cel::Value::Bool(true)
     };
@@ -375,11 +329,7 @@ fn strict_label_policy_matches_only_namespaces_with_member_pods() {
             "failurePolicy": failure_policy, "namespaceSelector": { "matchExpressions": [enabled, not_released] },
         }] });
         let webhook = serde_json::from_value(webhook).expect("a webhook");
-        let mut copy = json!(build_strict_label_policy(
-            &original,
-            Some(&webhook),
-            &members
-        ));
+        let mut copy = json!(build_strict_label_policy(&original, Some(&webhook), &members));
         assert_eq!(copy["spec"]["failurePolicy"], "Fail");
         assert_eq!(copy["metadata"]["ownerReferences"][0]["name"], LABEL_POLICY);
         copy["spec"]["matchConstraints"]["namespaceSelector"]["matchExpressions"].take()
@@ -390,30 +340,17 @@ fn strict_label_policy_matches_only_namespaces_with_member_pods() {
     let token = json!({ "sha256": "0", "expiryTime": "2030-01-01T00:00:00Z" });
     let host = json!({ "addresses": [], "podNetworks": [], "token": token });
     let host = json!({ "groupRef": { "name": "voice" }, "host": host });
-    let mut members = vec![
-        ("red", &pods),
-        ("blue", &pods),
-        ("red", &host),
-        ("vms", &host),
-    ];
+    let mut members = vec![("red", &pods), ("blue", &pods), ("red", &host), ("vms", &host)];
     members.extend([("large", &pods); 101]);
 
     let not_disabled =
         json!({ "key": "getvpn.dev/injection", "operator": "NotIn", "values": ["disabled"] });
     assert_eq!(
         requirements("Fail", &members),
-        json!([
-            not_system,
-            not_released,
-            not_disabled,
-            names("In", &["blue", "red"])
-        ])
+        json!([not_system, not_released, not_disabled, names("In", &["blue", "red"])])
     );
     let unlabelled = json!({ "key": "getvpn.dev/injection", "operator": "DoesNotExist" });
-    assert_eq!(
-        requirements("Ignore", &[]),
-        json!([unlabelled, not_system, names("In", &[""])])
-    );
+    assert_eq!(requirements("Ignore", &[]), json!([unlabelled, not_system, names("In", &[""])]));
 }
 
 #[test]
@@ -430,11 +367,7 @@ fn namespace_without_label_refuses_only_selected_pods() {
         (expression("app", "DoesNotExist", &[]), false),
     ] {
         member["spec"]["podSelector"] = selector;
-        assert_eq!(
-            is_refused_without_label(&phone(), &member),
-            expected,
-            "{member}"
-        );
+        assert_eq!(is_refused_without_label(&phone(), &member), expected, "{member}");
     }
     let mut named = phone();
     named["metadata"]["annotations"] = json!({ "getvpn.dev/group-members": "files, phones" });

@@ -19,19 +19,13 @@ fn rejection(pod: &Value) -> Option<InjectionFailureReason> {
 fn moves_its_container_before_those_of_a_mesh() {
     for objects in [objects(), &node_placement_objects()] {
         let inject = |pod: &Value| {
-            apply_patch(
-                pod,
-                &expect_patch(decide_pod_with(pod, &template(), objects)),
-            )
+            apply_patch(pod, &expect_patch(decide_pod_with(pod, &template(), objects)))
         };
         let mut pod = inject(&phone());
         let own = pod["spec"]["initContainers"][0].take();
         let [init, proxy] = ["istio-init", "istio-proxy"].map(|name| json!({ "name": name }));
         pod["spec"]["initContainers"] = json!([init, proxy, own]);
-        assert_eq!(
-            inject(&pod)["spec"]["initContainers"],
-            json!([own, init, proxy])
-        );
+        assert_eq!(inject(&pod)["spec"]["initContainers"], json!([own, init, proxy]));
     }
 }
 
@@ -41,10 +35,7 @@ fn rejects_a_copy_without_labels_or_annotations() {
     for dropped in ["labels", "annotations"] {
         let mut copy = pod.clone();
         copy["metadata"][dropped].take();
-        assert_eq!(
-            rejection(&copy),
-            Some(InjectionFailureReason::IncompleteCopy)
-        );
+        assert_eq!(rejection(&copy), Some(InjectionFailureReason::IncompleteCopy));
     }
 }
 
@@ -56,10 +47,7 @@ fn rejects_only_the_ports_that_the_member_uses() {
         (json!({ "containerPort": 4500 }), false),
         // The group has only address rules.
         (json!({ "containerPort": 10849, "protocol": "UDP" }), false),
-        (
-            json!({ "containerPort": 9446, "name": "getvpn-metrics" }),
-            false,
-        ),
+        (json!({ "containerPort": 9446, "name": "getvpn-metrics" }), false),
     ] {
         let mut pod = phone();
         pod["spec"]["containers"][0]["ports"] = json!([port]);

@@ -30,30 +30,17 @@ fn annotated_pod(members: &str) -> Value {
 fn ignores_unselected_pod() {
     let mut pod = phone();
     pod["metadata"]["labels"] = json!({ "app": "fax" });
-    assert_eq!(
-        decide_pod(&pod, &template()),
-        InjectionDecision::NotSelected
-    );
-    assert_eq!(
-        decide_pod(&annotated_pod(" , "), &template()),
-        InjectionDecision::NotSelected
-    );
+    assert_eq!(decide_pod(&pod, &template()), InjectionDecision::NotSelected);
+    assert_eq!(decide_pod(&annotated_pod(" , "), &template()), InjectionDecision::NotSelected);
 }
 
 #[test]
 fn ignores_opted_out_pod_and_key_server() {
-    for (label, value) in [
-        ("getvpn.dev/inject", "disabled"),
-        ("getvpn.dev/role", "key-server"),
-    ] {
+    for (label, value) in [("getvpn.dev/inject", "disabled"), ("getvpn.dev/role", "key-server")] {
         let mut pod = phone();
         pod["metadata"]["labels"][label] = json!(value);
         pod["metadata"]["annotations"] = json!({ "getvpn.dev/group-members": "nobody" });
-        assert_eq!(
-            decide_pod(&pod, &template()),
-            InjectionDecision::NotSelected,
-            "{label}"
-        );
+        assert_eq!(decide_pod(&pod, &template()), InjectionDecision::NotSelected, "{label}");
     }
 }
 
@@ -90,23 +77,13 @@ fn rejects_member_of_missing_group() {
 fn rejects_conflicting_members_and_names_both() {
     for (members, parts) in [
         ("files,open", ["`files` and `open`", "spec.failureMode"]),
-        (
-            "files,other-nic",
-            ["`files` and `other-nic`", "spec.interfaces"],
-        ),
+        ("files,other-nic", ["`files` and `other-nic`", "spec.interfaces"]),
         ("phones,again", ["`again` and `phones`", "group `voice`"]),
         ("phones,twin", ["`phones` and `twin`", "`groupID` 1"]),
-        (
-            "files,broad",
-            ["`clash` and `data`", "rule `wide` overlaps rule `a`"],
-        ),
+        ("files,broad", ["`clash` and `data`", "rule `wide` overlaps rule `a`"]),
     ] {
         let (reason, message) = expect_rejection(&annotated_pod(members));
-        assert_eq!(
-            reason,
-            InjectionFailureReason::ConflictingMembers,
-            "{members}"
-        );
+        assert_eq!(reason, InjectionFailureReason::ConflictingMembers, "{members}");
         for part in parts {
             assert!(message.contains(part), "{members}: {message}");
         }
@@ -116,9 +93,7 @@ fn rejects_conflicting_members_and_names_both() {
 #[test]
 fn allows_groups_with_disjoint_rules() {
     let injected = decide_pod(&annotated_pod("files,phones"), &template());
-    let InjectionDecision::Inject(injection) = injected else {
-        panic!("{injected:?}")
-    };
+    let InjectionDecision::Inject(injection) = injected else { panic!("{injected:?}") };
     assert_eq!(injection.members, ["files", "phones"]);
     assert_eq!(injection.warnings, Vec::<String>::new());
 }
@@ -127,19 +102,11 @@ fn allows_groups_with_disjoint_rules() {
 fn skips_host_network_pod_and_labels_it_once() {
     let mut pod = phone();
     pod["spec"]["hostNetwork"] = json!(true);
-    let InjectionDecision::Skip {
-        notice: failure,
-        patch,
-    } = decide_pod(&pod, &template())
-    else {
+    let InjectionDecision::Skip { notice: failure, patch } = decide_pod(&pod, &template()) else {
         panic!("not skipped")
     };
     assert_eq!(failure.reason, InjectionFailureReason::HostNetwork);
-    assert!(
-        failure.message.contains("GroupMember phones"),
-        "{}",
-        failure.message
-    );
+    assert!(failure.message.contains("GroupMember phones"), "{}", failure.message);
     // The pod is selected by label and has no annotation, but the failure still names its
     // GroupMember.
     assert_eq!(failure.members, ["phones"]);
@@ -156,17 +123,10 @@ fn skips_host_network_pod_and_labels_it_once() {
 fn skips_mirror_pod_without_patch() {
     let mut pod = phone();
     pod["metadata"]["annotations"] = json!({ "kubernetes.io/config.mirror": "1" });
-    let InjectionDecision::Skip {
-        notice: failure,
-        patch,
-    } = decide_pod(&pod, &template())
-    else {
+    let InjectionDecision::Skip { notice: failure, patch } = decide_pod(&pod, &template()) else {
         panic!("not skipped")
     };
-    assert_eq!(
-        (failure.reason, patch),
-        (InjectionFailureReason::MirrorPod, vec![])
-    );
+    assert_eq!((failure.reason, patch), (InjectionFailureReason::MirrorPod, vec![]));
 }
 
 #[test]
@@ -203,10 +163,7 @@ fn rejects_application_mount_of_sidecar_volume() {
             pod["spec"]["containers"][0]["volumeMounts"] = json!([{ "name": "data", "mountPath": "/data" }, { "name": volume, "mountPath": "/stolen" }]);
             let (reason, message) = expect_rejection(&pod);
             assert_eq!(reason, InjectionFailureReason::NameTaken);
-            assert!(
-                message.contains(volume) && message.contains("`app`"),
-                "{message}"
-            );
+            assert!(message.contains(volume) && message.contains("`app`"), "{message}");
         }
     }
 }
@@ -230,13 +187,7 @@ fn rejects_pod_that_references_gateway_group_member() {
     else {
         panic!("not rejected")
     };
-    assert!(
-        failure
-            .message
-            .contains("`again`, which belongs to a gateway"),
-        "{}",
-        failure.message
-    );
+    assert!(failure.message.contains("`again`, which belongs to a gateway"), "{}", failure.message);
 }
 
 #[test]
@@ -255,10 +206,7 @@ fn passes_operator_identity_to_sidecar() {
     let ca_fingerprints = variables.find(|it| it["name"] == "GETVPN_OPERATOR_AUTHORITIES");
     assert_eq!(ca_fingerprints.expect("set")["value"], "aa,bb");
     let name = variables.find(|it| it["name"] == "GETVPN_OPERATOR_NAME");
-    assert_eq!(
-        name.expect("set")["value"],
-        "getvpn-enrolment.getvpn-system.svc"
-    );
+    assert_eq!(name.expect("set")["value"], "getvpn-enrolment.getvpn-system.svc");
 }
 
 #[test]
@@ -271,36 +219,19 @@ fn rejects_malformed_pod() {
         let mut pod = phone();
         pod["metadata"]["annotations"] = json!({});
         *pod.pointer_mut(pointer).expect("the path exists") = value;
-        assert_eq!(
-            expect_rejection(&pod).0,
-            InjectionFailureReason::Malformed,
-            "{pointer}"
-        );
+        assert_eq!(expect_rejection(&pod).0, InjectionFailureReason::Malformed, "{pointer}");
     }
-    for spec in [
-        json!({ "initContainers": {} }),
-        json!({ "volumes": 1 }),
-        json!([]),
-        json!(null),
-    ] {
+    for spec in [json!({ "initContainers": {} }), json!({ "volumes": 1 }), json!([]), json!(null)] {
         let mut pod = phone();
         pod["spec"] = spec;
-        assert_eq!(
-            expect_rejection(&pod).0,
-            InjectionFailureReason::Malformed,
-            "{}",
-            pod["spec"]
-        );
+        assert_eq!(expect_rejection(&pod).0, InjectionFailureReason::Malformed, "{}", pod["spec"]);
     }
 }
 
 #[test]
 fn rejects_each_sidecar_defect() {
     let intact = apply_patch(&phone(), &expect_patch(decide_pod(&phone(), &template())));
-    assert_eq!(
-        decide_pod(&intact, &template()),
-        InjectionDecision::AlreadyInjected
-    );
+    assert_eq!(decide_pod(&intact, &template()), InjectionDecision::AlreadyInjected);
     assert_eq!(find_sidecar_defect(&intact), None);
     type Damage = (&'static str, fn(&mut Value));
     let damage: [Damage; 4] = [
@@ -312,9 +243,7 @@ fn rejects_each_sidecar_defect() {
                     .remove("restartPolicy"),
             );
         }),
-        ("restartPolicy", |pod| {
-            pod["spec"]["initContainers"][0]["restartPolicy"] = json!("Never")
-        }),
+        ("restartPolicy", |pod| pod["spec"]["initContainers"][0]["restartPolicy"] = json!("Never")),
         ("NET_ADMIN", |pod| {
             pod["spec"]["initContainers"][0]["securityContext"]["capabilities"]["add"] = json!([]);
         }),
@@ -349,20 +278,14 @@ fn restores_sidecar_removed_by_another_webhook() {
 #[test]
 fn the_device_can_come_from_a_plugin_or_from_the_runtime() {
     for (tun, limit) in [
-        (
-            TunDeviceSource::Resource("example.com/tun".to_owned()),
-            json!("1"),
-        ),
+        (TunDeviceSource::Resource("example.com/tun".to_owned()), json!("1")),
         (TunDeviceSource::Runtime, Value::Null),
     ] {
         let template = operator_core::pods::injection::InjectionTemplate { tun, ..template() };
         let pod = apply_patch(&phone(), &expect_patch(decide_pod(&phone(), &template)));
         let container = &pod["spec"]["initContainers"][0];
         assert_eq!(container["resources"]["limits"]["example.com/tun"], limit);
-        assert!(
-            !pod.to_string().contains("hostPath"),
-            "the pod has no hostPath volume"
-        );
+        assert!(!pod.to_string().contains("hostPath"), "the pod has no hostPath volume");
     }
 }
 
@@ -412,17 +335,9 @@ fn fail_open_warning_fits_length_limit() {
         panic!("not injected")
     };
     assert_eq!(injection.warnings.len(), 1);
-    assert!(
-        injection
-            .warnings
-            .iter()
-            .all(|warning| warning.len() <= 120)
-    );
+    assert!(injection.warnings.iter().all(|warning| warning.len() <= 120));
     let environment = &json!(injection.patch)[0]["value"][0]["env"];
-    assert!(
-        environment.to_string().contains("\"value\":\"FailOpen\""),
-        "{environment}"
-    );
+    assert!(environment.to_string().contains("\"value\":\"FailOpen\""), "{environment}");
 }
 
 #[test]
@@ -432,10 +347,7 @@ fn rejects_pod_that_requests_enrolment_token() {
         json!({ "serviceAccountToken": { "audience": "getvpn.dev/enrolment", "path": "token" } });
     pod["spec"]["volumes"] = json!([{ "name": "own", "projected": { "sources": [token] } }]);
     let (_, message) = expect_rejection(&pod);
-    assert!(
-        message.starts_with("volume `own` requests a token"),
-        "{message}"
-    );
+    assert!(message.starts_with("volume `own` requests a token"), "{message}");
 }
 
 #[test]
@@ -447,10 +359,7 @@ fn user_namespace_pod_cannot_use_host_path_tun_device() {
     assert!(message.contains("injection.tunDevice"), "{message}");
     let mut template = template();
     template.tun = TunDeviceSource::Runtime;
-    assert!(matches!(
-        decide_pod(&pod, &template),
-        InjectionDecision::Inject(_)
-    ));
+    assert!(matches!(decide_pod(&pod, &template), InjectionDecision::Inject(_)));
 }
 
 #[test]
@@ -458,10 +367,7 @@ fn node_placement_keeps_containers_and_requires_node_agent() {
     let objects = node_placement_objects();
     let mut pod = phone();
     pod["spec"]["nodeSelector"] = json!({ "disk": "fast" });
-    let after = apply_patch(
-        &pod,
-        &expect_patch(decide_pod_with(&pod, &template(), &objects)),
-    );
+    let after = apply_patch(&pod, &expect_patch(decide_pod_with(&pod, &template(), &objects)));
     for list in ["containers", "volumes"] {
         assert_eq!(after["spec"][list], pod["spec"][list], "{list}");
     }
@@ -484,10 +390,8 @@ fn node_placement_keeps_containers_and_requires_node_agent() {
     let repair = expect_patch(decide_pod_with(&altered, &template(), &objects));
     assert_eq!(apply_patch(&altered, &repair), after);
 
-    let without_agents = operator_core::pods::injection::InjectionTemplate {
-        node_agents: false,
-        ..template()
-    };
+    let without_agents =
+        operator_core::pods::injection::InjectionTemplate { node_agents: false, ..template() };
     let InjectionDecision::Reject(failure) = decide_pod_with(&pod, &without_agents, &objects)
     else {
         panic!("the pod must be rejected without node agents");
@@ -521,10 +425,7 @@ fn running_pod_joins_like_new_pod_and_leaves_only_on_opt_out() {
     let placed = node_placement_objects();
     let join = |pod: &Value| build_group_join_patch(&typed(pod), &catalog(&placed), &template());
     let mut member = merged(&phone(), join(&phone()));
-    let new = apply_patch(
-        &phone(),
-        &expect_patch(decide_pod_with(&phone(), &template(), &placed)),
-    );
+    let new = apply_patch(&phone(), &expect_patch(decide_pod_with(&phone(), &template(), &placed)));
     assert_eq!(member["metadata"], new["metadata"]);
     assert_eq!(member["spec"], phone()["spec"]);
 

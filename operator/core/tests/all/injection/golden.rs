@@ -11,10 +11,7 @@ fn assert_matches_golden(name: &str, pod: &Value) {
     let operations = expect_patch(decide_pod(pod, &template()));
     let mut actual = serde_json::to_string_pretty(&operations).expect("plain data");
     actual.push('\n');
-    let file = format!(
-        "{}/tests/all/injection/golden/{name}.json",
-        env!("CARGO_MANIFEST_DIR")
-    );
+    let file = format!("{}/tests/all/injection/golden/{name}.json", env!("CARGO_MANIFEST_DIR"));
     if std::env::var_os("GETVPN_BLESS").is_some() {
         std::fs::write(&file, &actual).expect("writable");
     }

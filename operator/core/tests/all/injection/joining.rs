@@ -28,22 +28,14 @@ fn effective_members(first: &str, all: &[&str]) -> Vec<String> {
     timestamped.sort_by_key(|member| member.metadata.name.clone());
     let selecting: Vec<&GroupMember> = timestamped.iter().collect();
     let memberships = resolve_memberships(&pod, &selecting, &catalog(objects));
-    assert_eq!(
-        memberships.members.len() + memberships.skipped.len(),
-        all.len()
-    );
+    assert_eq!(memberships.members.len() + memberships.skipped.len(), all.len());
     let names = memberships.members.iter();
-    names
-        .filter_map(|member| member.metadata.name.clone())
-        .collect()
+    names.filter_map(|member| member.metadata.name.clone()).collect()
 }
 
 #[test]
 fn running_pod_joins_further_groups_it_can_authenticate_to() {
-    for (first, all) in [
-        ("phones", ["broad", "phones"]),
-        ("files", ["files", "phones"]),
-    ] {
+    for (first, all) in [("phones", ["broad", "phones"]), ("files", ["files", "phones"])] {
         assert_eq!(effective_members(first, &all), all);
     }
 }
@@ -56,11 +48,7 @@ fn unusable_new_member_does_not_affect_running_pod() {
         ("twin", "the group ID is already in use"),
         ("lost", "the group does not exist"),
     ] {
-        assert_eq!(
-            effective_members("phones", &[later, "phones"]),
-            ["phones"],
-            "{cause}"
-        );
+        assert_eq!(effective_members("phones", &[later, "phones"]), ["phones"], "{cause}");
     }
 }
 

@@ -85,11 +85,8 @@ fn pods() -> impl Strategy<Value = Value> {
 /// Removes everything that injection added from `after`. The result must equal `before`, including
 /// list order.
 fn strip_injection(mut after: Value, before: &Value) -> Value {
-    let is_injected = |value: &Value| {
-        value["name"]
-            .as_str()
-            .is_some_and(|name| name.starts_with("getvpn"))
-    };
+    let is_injected =
+        |value: &Value| value["name"].as_str().is_some_and(|name| name.starts_with("getvpn"));
     for list in ["initContainers", "volumes"] {
         let Some(values) = after["spec"][list].as_array_mut() else {
             continue;
@@ -107,10 +104,7 @@ fn strip_injection(mut after: Value, before: &Value) -> Value {
             !key.contains("getvpn.dev/") && key != labels::SAFE_TO_EVICT_LOCAL_VOLUMES_ANNOTATION
         });
         if before["metadata"].get(map).is_none() {
-            after["metadata"]
-                .as_object_mut()
-                .expect("a map")
-                .remove(map);
+            after["metadata"].as_object_mut().expect("a map").remove(map);
         }
     }
     after

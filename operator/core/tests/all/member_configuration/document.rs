@@ -123,11 +123,8 @@ fn members_and_key_servers_get_same_proposals_per_group() {
         association("c", "other", 1, &permit, ""),
     ]);
     let config = parse_config(&fixture.document());
-    let member_proposals: Vec<Vec<String>> = config
-        .groups
-        .iter()
-        .filter_map(|group| group.proposals.clone())
-        .collect();
+    let member_proposals: Vec<Vec<String>> =
+        config.groups.iter().filter_map(|group| group.proposals.clone()).collect();
     let objects = &fixture.objects;
     let key_server_proposals: Vec<Vec<String>> = objects
         .groups
@@ -195,17 +192,9 @@ fn head_end_replication_targets_all_other_pods() {
         fixture.document()
     };
     let replicated = document_for("  multicastDelivery: HeadEndReplication\n");
-    assert_eq!(
-        replicated["groups"][0]["multicastReceivers"],
-        json!(["10.244.0.7", "10.244.1.9"])
-    );
-    assert_eq!(
-        document_for("")["groups"][0].get("multicastReceivers"),
-        None
-    );
-    let receivers = parse_config(&replicated).groups[0]
-        .multicast_receivers
-        .clone();
+    assert_eq!(replicated["groups"][0]["multicastReceivers"], json!(["10.244.0.7", "10.244.1.9"]));
+    assert_eq!(document_for("")["groups"][0].get("multicastReceivers"), None);
+    let receivers = parse_config(&replicated).groups[0].multicast_receivers.clone();
     assert_eq!(receivers.expect("multicast receivers are set").len(), 2);
 }
 
@@ -232,10 +221,7 @@ fn recreated_group_changes_origin_but_not_config() {
     assert!(first.matches_revision(&first.revision) && !second.matches_revision(&first.revision));
     // Older operators derived the revision from the document alone. A member that alternates
     // between old and new operator replicas must not see a change each time.
-    let (document, _) = second
-        .revision
-        .split_once('.')
-        .expect("the revision has two parts");
+    let (document, _) = second.revision.split_once('.').expect("the revision has two parts");
     assert!(first.matches_revision(document) && second.matches_revision(document));
 }
 
@@ -255,11 +241,7 @@ fn losing_all_key_server_volumes_changes_origin() {
         });
         fixture.build().expect("built").origins
     };
-    assert_eq!(
-        origins_after(0),
-        first.origins,
-        "a loss count of zero does not change the origin"
-    );
+    assert_eq!(origins_after(0), first.origins, "a loss count of zero does not change the origin");
     let after_loss = origins_after(1);
     assert_ne!(after_loss, first.origins);
     assert_ne!(origins_after(2), after_loss);
@@ -278,10 +260,7 @@ fn revision_is_stable_until_a_service_is_added() {
     });
     let second = fixture.build().expect("built");
     assert_ne!(second.revision, first.revision);
-    assert_eq!(
-        second.configuration["services"]["services"][0]["name"],
-        "wan/web"
-    );
+    assert_eq!(second.configuration["services"]["services"][0]["name"], "wan/web");
 }
 
 #[test]

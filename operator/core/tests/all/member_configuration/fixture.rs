@@ -34,10 +34,7 @@ fn environment() -> MemberEnvironment {
 
 fn key_servers() -> Vec<KeyServerPod> {
     [(0, "10.244.0.10"), (1, "10.244.1.10"), (2, "10.244.2.10")]
-        .map(|(ordinal, text)| KeyServerPod {
-            ordinal,
-            addresses: vec![address(text)],
-        })
+        .map(|(ordinal, text)| KeyServerPod { ordinal, addresses: vec![address(text)] })
         .to_vec()
 }
 
@@ -92,11 +89,7 @@ impl ConfigFixture {
                 }
             })
             .collect();
-        let pod = PodIdentity {
-            name: "web-0",
-            namespace: "wan",
-            addresses: &self.addresses,
-        };
+        let pod = PodIdentity { name: "web-0", namespace: "wan", addresses: &self.addresses };
         build_pod_config(pod, &memberships, &self.environment, &self.services)
     }
 

@@ -7,8 +7,7 @@ use crate::support::{group, member};
 
 fn flow_names(list: &Value) -> Vec<&str> {
     let list = list.as_array().expect("a list").iter();
-    list.map(|flow| flow["name"].as_str().expect("a name"))
-        .collect()
+    list.map(|flow| flow["name"].as_str().expect("a name")).collect()
 }
 
 #[test]
@@ -27,11 +26,7 @@ fn presets_apply_after_registration_with_fail_open() {
 fn only_listed_presets_apply() {
     let fixture = ConfigFixture::new(&[
         group("voice", 7, ""),
-        member(
-            "phones",
-            "voice",
-            "  failClosed: { presets: [ClusterDNS] }\n",
-        ),
+        member("phones", "voice", "  failClosed: { presets: [ClusterDNS] }\n"),
     ]);
     let document = fixture.document();
     assert_eq!(

@@ -28,21 +28,11 @@ fn member_order_overrides_group_order_and_service_comes_last() {
         "  keyServers: { registration: { defaultOrder: [1] }, service: { port: 1848 } }\n";
     assert_eq!(
         order(group_spec, ""),
-        [
-            "10.244.1.10:1848",
-            "10.244.0.10:1848",
-            "10.244.2.10:1848",
-            "10.96.0.20:4500"
-        ]
+        ["10.244.1.10:1848", "10.244.0.10:1848", "10.244.2.10:1848", "10.96.0.20:4500"]
     );
     assert_eq!(
         order(group_spec, "  keyServerOrder: [2, 0]\n"),
-        [
-            "10.244.2.10:1848",
-            "10.244.0.10:1848",
-            "10.244.1.10:1848",
-            "10.96.0.20:4500"
-        ]
+        ["10.244.2.10:1848", "10.244.0.10:1848", "10.244.1.10:1848", "10.96.0.20:4500"]
     );
 }
 
@@ -52,11 +42,7 @@ fn service_port_avoids_port_switch_during_registration() {
         let fixture = ConfigFixture::new(&[
             group("voice", 7, "")
                 .replace("keyServers: {}", "keyServers: { service: { port: 1848 } }"),
-            member(
-                "phones",
-                "voice",
-                &format!("  natTraversal: {nat_traversal}\n"),
-            ),
+            member("phones", "voice", &format!("  natTraversal: {nat_traversal}\n")),
         ]);
         let document = fixture.document();
         let servers = &document["groups"][0]["keyServers"];
@@ -92,10 +78,7 @@ fn lists_at_most_eight_key_servers_including_service() {
         })
         .collect();
     let document = fixture.document();
-    let servers = document["groups"][0]["keyServers"]
-        .as_array()
-        .cloned()
-        .expect("a list");
+    let servers = document["groups"][0]["keyServers"].as_array().cloned().expect("a list");
     assert_eq!(servers.len(), 8);
     assert_eq!(servers[7], "10.96.0.20:4500");
 }
@@ -110,10 +93,7 @@ fn not_ready_without_key_server_or_pod_address() {
         "the Service alone is enough"
     );
     fixture.service_addresses.clear();
-    assert_eq!(
-        fixture.build(),
-        Err(ConfigNotReadyError::NoKeyServers("voice".to_owned()))
-    );
+    assert_eq!(fixture.build(), Err(ConfigNotReadyError::NoKeyServers("voice".to_owned())));
     let mut fixture = default_fixture();
     fixture.addresses.clear();
     assert_eq!(fixture.build(), Err(ConfigNotReadyError::NoAddress));
@@ -137,10 +117,7 @@ fn a_guest_group_is_served_by_the_key_servers_of_its_host() {
     let document = fixture.document();
     let group = &document["groups"][0];
     assert_eq!(group["groupID"], 2);
-    assert_eq!(
-        group["keyServerIdentities"][0]["value"],
-        "host-ks.wan.keyserver.getvpn"
-    );
+    assert_eq!(group["keyServerIdentities"][0]["value"], "host-ks.wan.keyserver.getvpn");
     assert_eq!(
         group["authentication"],
         json!({ "preSharedKeyFile": "/run/getvpn/pre-shared-keys/guest/key" })

@@ -41,10 +41,7 @@ fn probes_come_from_the_nodes_own_addresses_and_never_from_a_pod() {
             .contains(&pod_address)
     );
     let location = pod_location_for_node(&node());
-    assert_eq!(
-        (location.node.as_str(), location.zone.as_deref()),
-        ("node-1", Some("a"))
-    );
+    assert_eq!((location.node.as_str(), location.zone.as_deref()), ("node-1", Some("a")));
     assert_eq!(location.node_addresses, [address("192.0.2.1")]);
 }
 
@@ -114,14 +111,8 @@ fn name_servers_follow_dns_policy() {
         servers(json!({ "dnsPolicy": "ClusterFirst", "dnsConfig": own })),
         ["10.96.0.10", "192.0.2.53"].map(address)
     );
-    assert_eq!(
-        servers(json!({ "dnsPolicy": "None", "dnsConfig": own })),
-        [address("192.0.2.53")]
-    );
-    assert_eq!(
-        servers(json!({ "dnsPolicy": "Default" })),
-        Vec::<IpAddr>::new()
-    );
+    assert_eq!(servers(json!({ "dnsPolicy": "None", "dnsConfig": own })), [address("192.0.2.53")]);
+    assert_eq!(servers(json!({ "dnsPolicy": "Default" })), Vec::<IpAddr>::new());
 }
 
 #[test]

@@ -70,8 +70,7 @@ fn turning_encryption_off_skips_a_dead_member() {
         let mut sim = Simulation::new("");
         sim.run(30);
         sim.reports[DB] = None;
-        sim.unready_nodes
-            .extend((!is_node_ready).then(|| "db".to_owned()));
+        sim.unready_nodes.extend((!is_node_ready).then(|| "db".to_owned()));
         sim.members[index].spec.direction = MemberDirection::InboundOnly;
         sim.run(seconds);
         assert_eq!(sim.message(index), "members are at InboundOnly");

@@ -27,19 +27,9 @@ impl Simulation {
     /// Returns the step that the feed prescribes between the two pods, on which both must agree.
     fn step_between(&self) -> MigrationStep {
         let [web, db] = [(WEB, DB), (DB, WEB)].map(|(own, peer)| {
-            let held = self
-                .feed
-                .held_back
-                .get(NAMES[own])
-                .and_then(|it| it.get(&address(peer)));
+            let held = self.feed.held_back.get(NAMES[own]).and_then(|it| it.get(&address(peer)));
             let steps = [WEB, DB].map(|it| self.feed.steps.get(&address(it)));
-            steps
-                .into_iter()
-                .chain([held])
-                .flatten()
-                .min()
-                .copied()
-                .unwrap_or_default()
+            steps.into_iter().chain([held]).flatten().min().copied().unwrap_or_default()
         });
         assert_eq!(web, db);
         web
@@ -68,10 +58,7 @@ impl Simulation {
 
     fn record_encrypted_namespaces(&mut self) -> Vec<String> {
         let names = next_encrypted_namespaces(&self.group, &self.members.each_ref(), |_| true);
-        self.group
-            .status
-            .get_or_insert_default()
-            .encrypted_namespaces = names.clone();
+        self.group.status.get_or_insert_default().encrypted_namespaces = names.clone();
         names
     }
 }
@@ -81,15 +68,9 @@ fn a_blocked_namespace_is_held_back_alone_and_catches_up() {
     let mut sim = simulation();
     sim.set_blocked(true);
     assert_eq!(sim.trace(60), [InboundOnly]);
-    assert_eq!(
-        (sim.run(1), sim.reason(WEB)),
-        ([Bidirectional; 2], "HeldBack")
-    );
+    assert_eq!((sim.run(1), sim.reason(WEB)), ([Bidirectional; 2], "HeldBack"));
     let message = sim.message(WEB);
-    assert!(
-        message.contains("namespace `db` is held back at InboundOnly: encrypted"),
-        "{message}"
-    );
+    assert!(message.contains("namespace `db` is held back at InboundOnly: encrypted"), "{message}");
     assert_eq!(sim.record_encrypted_namespaces(), ["db"]);
     sim.topic = None;
     assert_eq!(sim.trace(30), [InboundOnly], "a new leader keeps the entry");
@@ -101,11 +82,7 @@ fn a_blocked_namespace_is_held_back_alone_and_catches_up() {
 #[test]
 fn a_failure_with_another_namespace_rolls_back_only_that_traffic() {
     let mut sim = simulation();
-    sim.group
-        .spec
-        .migration
-        .get_or_insert_default()
-        .hold_seconds = 30;
+    sim.group.spec.migration.get_or_insert_default().hold_seconds = 30;
     assert_eq!(sim.run(8), [InboundOptional; 2]);
     sim.set_blocked(true);
     assert_eq!(sim.trace(15), [InboundOptional, InboundOnly]);
@@ -148,10 +125,7 @@ fn a_connection_that_a_member_would_drop_is_never_encrypted() {
         messages[0].ends_with("`10.1.0.0` to `db` TCP 5432 (ingress rules of `isolate`)"),
         "{messages:?}"
     );
-    assert!(
-        messages[1].ends_with("(ingress rules of namespace `db`)"),
-        "{messages:?}"
-    );
+    assert!(messages[1].ends_with("(ingress rules of namespace `db`)"), "{messages:?}");
 }
 
 #[test]
@@ -186,28 +160,14 @@ fn the_first_step_lasts_long_enough_to_see_traffic_if_there_are_policies() {
 #[test]
 fn a_rehearsal_gives_a_verdict_and_encrypts_nothing() {
     let mut sim = simulation();
-    sim.members
-        .iter_mut()
-        .for_each(|it| it.spec.rehearsal = Rehearsal::Enabled);
-    assert_eq!(
-        (sim.run(5), sim.reason(WEB)),
-        ([InboundOnly; 2], "Migrating")
-    );
-    assert_eq!(
-        (sim.run(60), sim.reason(WEB)),
-        ([InboundOnly; 2], "RehearsalPassed")
-    );
+    sim.members.iter_mut().for_each(|it| it.spec.rehearsal = Rehearsal::Enabled);
+    assert_eq!((sim.run(5), sim.reason(WEB)), ([InboundOnly; 2], "Migrating"));
+    assert_eq!((sim.run(60), sim.reason(WEB)), ([InboundOnly; 2], "RehearsalPassed"));
     sim.deny_at_db();
     sim.plugin_policies = Some("a plugin policy");
-    assert_eq!(
-        (sim.run(9), sim.reason(WEB)),
-        ([InboundOnly; 2], "RehearsalFailed")
-    );
+    assert_eq!((sim.run(9), sim.reason(WEB)), ([InboundOnly; 2], "RehearsalFailed"));
     let message = sim.message(WEB);
-    assert!(
-        message.contains("a plugin policy") && message.contains("TCP 5432"),
-        "{message}"
-    );
+    assert!(message.contains("a plugin policy") && message.contains("TCP 5432"), "{message}");
 }
 
 #[test]
@@ -243,30 +203,17 @@ fn only_a_pod_that_was_stable_can_fail_the_migration() {
 #[test]
 fn only_the_groups_owner_can_make_others_send_plaintext_if_opting_out_is_denied() {
     let mut sim = simulation();
-    sim.group.spec.opt_out = Some(OptOut {
-        mode: OptOutMode::Deny,
-        except: Vec::new(),
-    });
+    sim.group.spec.opt_out = Some(OptOut { mode: OptOutMode::Deny, except: Vec::new() });
     sim.run(3);
     assert!(sim.record_encrypted_namespaces().is_empty() && sim.feed.must_encrypt.is_empty());
     sim.run(30);
     assert_eq!(sim.record_encrypted_namespaces(), ["db", "web"]);
     sim.members[DB].spec.direction = MemberDirection::InboundOnly;
     assert_eq!(sim.run(30), [Bidirectional, InboundOnly]);
-    assert_eq!(
-        next_encrypted_namespaces(&sim.group, &[], |_| true),
-        ["db", "web"]
-    );
-    assert_eq!(
-        sim.feed.must_encrypt,
-        [(address(DB), "db".to_owned())].into()
-    );
+    assert_eq!(next_encrypted_namespaces(&sim.group, &[], |_| true), ["db", "web"]);
+    assert_eq!(sim.feed.must_encrypt, [(address(DB), "db".to_owned())].into());
     let named = |sim: &Simulation| {
-        let found = sim
-            .topic
-            .as_ref()
-            .expect("a topic")
-            .unencrypted_namespaces();
+        let found = sim.topic.as_ref().expect("a topic").unencrypted_namespaces();
         [found.sent, found.dropped].map(|it| it.contains("db"))
     };
     assert_eq!(named(&sim), [false, true]);

@@ -25,10 +25,7 @@ fn add_and_delete_member(fixture: &mut Fixture) {
 fn address_is_listed_until_the_timeout() {
     let mut fixture = Fixture::new();
     add_and_delete_member(&mut fixture);
-    assert_eq!(
-        fixture.topic.next_publish(),
-        Some(fixture.now() + FORMER_MEMBER_TIMEOUT)
-    );
+    assert_eq!(fixture.topic.next_publish(), Some(fixture.now() + FORMER_MEMBER_TIMEOUT));
     fixture.seconds += FORMER_MEMBER_TIMEOUT.as_secs() - 1;
     assert_lists(&mut fixture, &[1], &[]);
     fixture.seconds += 1;

@@ -23,20 +23,10 @@ fn a_service_beyond_the_budget_is_blocked_and_the_others_stay() {
     feed.apply(&ServiceCatalog::new(&services, &slices, &[].into()).refresh(&feed));
     let mut ports = Vec::from_iter(feed.ports.values());
     ports.sort_by_key(|it| it.frontends.len());
-    let [web, wide] = ports[..] else {
-        panic!("{} ports", ports.len())
-    };
-    assert_eq!(
-        web.endpoints.len(),
-        1,
-        "only an endpoint's first address counts"
-    );
+    let [web, wide] = ports[..] else { panic!("{} ports", ports.len()) };
+    assert_eq!(web.endpoints.len(), 1, "only an endpoint's first address counts");
     assert!(wide.endpoints.is_empty() && wide.frontends.len() == 701);
-    assert!(
-        wide.frontends
-            .iter()
-            .all(|it| it.port == Frontend::ALL_PORTS)
-    );
+    assert!(wide.frontends.iter().all(|it| it.port == Frontend::ALL_PORTS));
 }
 
 #[test]
@@ -48,10 +38,8 @@ fn each_limit_of_the_budget_applies_by_itself() {
             (1..=endpoints).map(|it| json!({ "addresses": [format!("10.244.0.{it}")] }));
         let mut slice = slice("large", endpoints.collect());
         slice.metadata.namespace = Some("shop".to_owned());
-        let mut feed = FeedState {
-            members: [address("10.244.0.1")].into(),
-            ..FeedState::default()
-        };
+        let mut feed =
+            FeedState { members: [address("10.244.0.1")].into(), ..FeedState::default() };
         let large = service("large", spec);
         feed.apply(&ServiceCatalog::new(&[large], &[slice], &[].into()).refresh(&feed));
         let mut frontends = feed.ports.values().flat_map(|it| &it.frontends);

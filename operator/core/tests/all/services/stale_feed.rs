@@ -49,10 +49,7 @@ fn an_address_that_may_be_a_new_member_gets_no_traffic() {
     let mut state = stale_feed();
     assert!(refresh(&mut state, &[UNKNOWN], true).is_empty());
     assert!(state.passed.is_empty(), "the node would send plaintext");
-    assert_eq!(
-        refresh(&mut state, &[MEMBERS[0], UNKNOWN], true),
-        MEMBERS[..1]
-    );
+    assert_eq!(refresh(&mut state, &[MEMBERS[0], UNKNOWN], true), MEMBERS[..1]);
     assert!(refresh(&mut state, &[UNKNOWN], true).is_empty());
     assert!(state.passed.is_empty());
 }
@@ -71,10 +68,7 @@ fn a_service_of_outsiders_is_left_to_the_node_until_it_has_a_member() {
 fn a_deleted_service_goes_and_a_host_port_stays() {
     let mut state = stale_feed();
     let frontend = Frontend::new(ServiceProtocol::Tcp, Some(address("192.0.2.1")), 80);
-    let host_port = PortMapping {
-        frontends: [frontend].into(),
-        ..PortMapping::default()
-    };
+    let host_port = PortMapping { frontends: [frontend].into(), ..PortMapping::default() };
     state.ports.insert("host".to_owned(), host_port);
     refresh(&mut state, &MEMBERS, true);
     state.apply(&ServiceCatalog::new([], [], &BTreeSet::new()).refresh(&state));

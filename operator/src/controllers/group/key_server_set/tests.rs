@@ -55,13 +55,9 @@ async fn expands_adopted_claims_then_stops_checking_them() {
             storage_size: Some("2Gi".to_owned()),
             ..ObservedStatefulSet::default()
         });
-        let step = plan_volume_expansion(
-            &client_with_claim(claim),
-            &inputs,
-            &mut state,
-            &mut group_state,
-        )
-        .await;
+        let step =
+            plan_volume_expansion(&client_with_claim(claim), &inputs, &mut state, &mut group_state)
+                .await;
         assert_eq!(step.expect("a storage step"), *expected, "{set}, {claim}");
     }
 }

@@ -69,16 +69,8 @@ pub(super) fn to_gsa(
     } else {
         wire::Direction::Both
     };
-    let rekey = policy
-        .kek
-        .iter()
-        .map(to_rekey_sa_policy)
-        .map(SaPolicy::Rekey);
-    let data = policy
-        .teks
-        .iter()
-        .map(to_data_sa_policy)
-        .map(SaPolicy::Data);
+    let rekey = policy.kek.iter().map(to_rekey_sa_policy).map(SaPolicy::Rekey);
+    let data = policy.teks.iter().map(to_data_sa_policy).map(SaPolicy::Data);
     GroupSecurityAssociation {
         policies: rekey.chain(data).collect(),
         group_wide: Some(GroupWidePolicy {
@@ -110,10 +102,7 @@ pub(super) fn build_blocking_gsa(
 /// afterwards. The GROUPKEY-PUSH receiver handles the other KEK settings.
 fn to_rekey_sa_policy(kek: &KekPolicy) -> RekeySaPolicy {
     let port = Some(kek.destination.port).filter(|port| *port != 0);
-    let destination = Endpoint {
-        port: port.unwrap_or(DEFAULT_REKEY_PORT),
-        ..kek.destination
-    };
+    let destination = Endpoint { port: port.unwrap_or(DEFAULT_REKEY_PORT), ..kek.destination };
     RekeySaPolicy {
         spi: kek.spi,
         source: to_traffic_selector(UDP, kek.source),

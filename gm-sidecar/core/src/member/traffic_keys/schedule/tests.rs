@@ -17,19 +17,11 @@ fn at(second: u64) -> Instant {
 /// Generates a chain, newest key first. Its times are in no order.
 fn chains() -> impl Strategy<Value = Vec<KeyTimes>> {
     let time = || (0..END).prop_map(at);
-    let key = (
-        [time(), time()],
-        any::<bool>(),
-        [(); 4].map(|()| weighted(0.2, time())),
-    );
+    let key = ([time(), time()], any::<bool>(), [(); 4].map(|()| weighted(0.2, time())));
     let key = key.prop_map(
         |([activates, expires], replaceable, [active_since, early_start, retired, deleted])| {
             KeyTimes {
-                announced: Announced {
-                    activates,
-                    expires,
-                    replaceable,
-                },
+                announced: Announced { activates, expires, replaceable },
                 active_since,
                 early_start,
                 // A member retires a key that has started only when it registers, and not in advance.
@@ -47,9 +39,7 @@ fn deadlines(keys: &[KeyTimes]) -> Vec<Deadlines> {
 
 fn sending_at(keys: &[KeyTimes], second: u64) -> Vec<usize> {
     let all = deadlines(keys);
-    (0..all.len())
-        .filter(|it| all[*it].is_sending(at(second)))
-        .collect()
+    (0..all.len()).filter(|it| all[*it].is_sending(at(second))).collect()
 }
 
 proptest! {

@@ -50,25 +50,16 @@ impl RtnetlinkClient {
         let global = found.iter().filter(|it| {
             it.header.family == AddressFamily::Inet && it.header.scope == AddressScope::Universe
         });
-        let tun_masquerade_source = global
-            .min_by_key(|it| it.header.index)
-            .and_then(local_address);
-        let (addresses, other_addresses) = usable_addresses(found)
-            .into_iter()
-            .partition::<Vec<_>, _>(|(index, address)| {
+        let tun_masquerade_source = global.min_by_key(|it| it.header.index).and_then(local_address);
+        let (addresses, other_addresses) =
+            usable_addresses(found).into_iter().partition::<Vec<_>, _>(|(index, address)| {
                 indices.contains(index) && !is_link_local(address.addr())
             });
         let without_indices = |known: Vec<(u32, IpNet)>| {
-            known
-                .into_iter()
-                .map(|(_, address)| address.addr())
-                .collect()
+            known.into_iter().map(|(_, address)| address.addr()).collect()
         };
-        let (own_rules, other_rules): (Vec<_>, Vec<_>) = self
-            .list_rules()
-            .await?
-            .into_iter()
-            .partition(is_getvpn_rule);
+        let (own_rules, other_rules): (Vec<_>, Vec<_>) =
+            self.list_rules().await?.into_iter().partition(is_getvpn_rule);
         let mut ours = own_rules.len();
         let mut looping_route = None;
         let mut routing = HostRoutes {
@@ -83,10 +74,8 @@ impl RtnetlinkClient {
                     // Detect third-party routes that point at the TUN device. This can happen if an
                     // IPv6 route is added without `dev`, because the kernel then resolves the
                     // gateway through our routing rules.
-                    let has_gateway = route
-                        .attributes
-                        .iter()
-                        .any(|it| matches!(it, RouteAttribute::Gateway(_)));
+                    let has_gateway =
+                        route.attributes.iter().any(|it| matches!(it, RouteAttribute::Gateway(_)));
                     if has_gateway && route.attributes.contains(&RouteAttribute::Oif(tun_index)) {
                         looping_route = route_destination(&route);
                     }
@@ -99,9 +88,7 @@ impl RtnetlinkClient {
         let later = preferences.start..MAIN_RULE_PREFERENCE;
         // Collect the destination networks of the routes, except default routes.
         let networks = |unprotected: bool| -> Vec<_> {
-            let matching = egress_routes
-                .iter()
-                .filter(|egress| egress.unprotected == unprotected);
+            let matching = egress_routes.iter().filter(|egress| egress.unprotected == unprotected);
             let networks = matching.map(|egress| egress.network);
             networks.filter(|it| it.prefix_len() != 0).collect()
         };
@@ -124,9 +111,7 @@ impl RtnetlinkClient {
             other_addresses: without_indices(other_addresses),
             unprotected_networks: unprotected,
             has_protected_route: egress_routes.iter().any(|egress| !egress.unprotected),
-            has_later_rules: other_rules
-                .iter()
-                .any(|rule| has_preference_in_range(rule, &later)),
+            has_later_rules: other_rules.iter().any(|rule| has_preference_in_range(rule, &later)),
             has_full_tunnel: routing.has_full_tunnel(),
             overriding_rules: routing.overriding_rules(preferences.end),
             sources: build_source_address_map(&egress_routes, |route| route.source),
@@ -141,9 +126,7 @@ impl RtnetlinkClient {
         let mut routes = Vec::new();
         for family in [AddressFamily::Inet, AddressFamily::Inet6] {
             let all = self.list_routes(family).await?;
-            let main = all
-                .iter()
-                .filter(|route| route_table_id(route) == MAIN_TABLE_ID);
+            let main = all.iter().filter(|route| route_table_id(route) == MAIN_TABLE_ID);
             routes.extend(main.filter_map(parse_route_message));
         }
         routes.sort_by_key(|(metric, _)| *metric);
@@ -175,16 +158,11 @@ impl RtnetlinkClient {
         remote: IpAddr,
         mark: u32,
     ) -> Result<IpAddr, NetworkError> {
-        let route = self
-            .look_up_route(remote, mark, RouteFlags::empty())
-            .await?;
-        let source = route
-            .attributes
-            .iter()
-            .find_map(|attribute| match attribute {
-                RouteAttribute::PrefSource(address) => to_ip_address(address),
-                _ => None,
-            });
+        let route = self.look_up_route(remote, mark, RouteFlags::empty()).await?;
+        let source = route.attributes.iter().find_map(|attribute| match attribute {
+            RouteAttribute::PrefSource(address) => to_ip_address(address),
+            _ => None,
+        });
         source.ok_or_else(|| NetworkError::Rejected {
             action: format!("find a route to {remote}"),
             cause: "the route has no source address".to_owned(),
@@ -218,17 +196,12 @@ impl RtnetlinkClient {
         let mut request = RouteMessageBuilder::<IpAddr>::new()
             .mark(mark)
             .destination_prefix(remote, IpNet::from(remote).prefix_len())
-            .map_err(|error| NetworkError::Rejected {
-                action: action(),
-                cause: error.to_string(),
-            })?
+            .map_err(|error| NetworkError::Rejected { action: action(), cause: error.to_string() })?
             .build();
         request.header.flags |= flags;
         let mut response = std::pin::pin!(self.handle.route().get(request).execute());
         let route = response.next().await.transpose();
-        Ok(route
-            .map_err(|error| to_network_error(action(), &error))?
-            .unwrap_or_default())
+        Ok(route.map_err(|error| to_network_error(action(), &error))?.unwrap_or_default())
     }
 }
 
@@ -275,9 +248,7 @@ fn classify_route(
         masquerade_source: on_device
             .map(|(_, address)| address.addr())
             .filter(|it| it.is_ipv4() && !unprotected),
-        source: source
-            .or(on_device.map(|(_, address)| address.addr()))
-            .filter(|_| !unprotected),
+        source: source.or(on_device.map(|(_, address)| address.addr())).filter(|_| !unprotected),
     })
 }
 
@@ -348,18 +319,9 @@ fn parse_route_message(route: &RouteMessage) -> Option<(u32, Route)> {
         }
     }
     let kind = match device.filter(|_| is_simple) {
-        Some(device) => RouteKind::Via(NextHop {
-            device,
-            gateway,
-            mtu,
-        }),
+        Some(device) => RouteKind::Via(NextHop { device, gateway, mtu }),
         None => RouteKind::Throw,
     };
-    let route = Route {
-        table: MAIN_TABLE_ID,
-        destination,
-        kind,
-        preferred_source,
-    };
+    let route = Route { table: MAIN_TABLE_ID, destination, kind, preferred_source };
     Some((metric, route))
 }

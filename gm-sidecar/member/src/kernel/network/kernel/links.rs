@@ -45,13 +45,10 @@ impl RtnetlinkClient {
         interface: &str,
     ) -> Result<u32, NetworkError> {
         let link = self.link_by_name(interface).await?;
-        let mtu = link
-            .attributes
-            .iter()
-            .find_map(|attribute| match attribute {
-                LinkAttribute::Mtu(mtu) => Some(*mtu),
-                _ => None,
-            });
+        let mtu = link.attributes.iter().find_map(|attribute| match attribute {
+            LinkAttribute::Mtu(mtu) => Some(*mtu),
+            _ => None,
+        });
         Ok(mtu.unwrap_or(1500))
     }
 
@@ -110,10 +107,9 @@ impl RtnetlinkClient {
         let mut links = std::pin::pin!(request.execute());
         match links.next().await {
             Some(Ok(link)) => Ok(link),
-            Some(Err(error)) if extract_errno(&error) != Some(ENODEV) => Err(to_network_error(
-                format!("show interface {interface}"),
-                &error,
-            )),
+            Some(Err(error)) if extract_errno(&error) != Some(ENODEV) => {
+                Err(to_network_error(format!("show interface {interface}"), &error))
+            }
             Some(Err(_)) | None => Err(NetworkError::NoInterface(interface.to_owned())),
         }
     }
@@ -187,10 +183,7 @@ impl RtnetlinkClient {
         device: u32,
         address: IpAddr,
     ) -> Result<(), NetworkError> {
-        let message = self
-            .host_address_request(device, address)
-            .message_mut()
-            .clone();
+        let message = self.host_address_request(device, address).message_mut().clone();
         let result = self.handle.address().del(message).execute().await;
         check_netlink_result(result, &[libc::EADDRNOTAVAIL], || {
             format!("delete {address} from device {device}")
@@ -199,17 +192,11 @@ impl RtnetlinkClient {
 
     fn host_address_request(&self, device: u32, address: IpAddr) -> rtnetlink::AddressAddRequest {
         let mut request =
-            self.handle
-                .address()
-                .add(device, address, ipnet::IpNet::from(address).prefix_len());
+            self.handle.address().add(device, address, ipnet::IpNet::from(address).prefix_len());
         let message = request.message_mut();
         message.header.scope = AddressScope::Host;
-        message
-            .attributes
-            .retain(|it| !matches!(it, AddressAttribute::Broadcast(_)));
-        message
-            .attributes
-            .push(AddressAttribute::Flags(AddressFlags::Noprefixroute));
+        message.attributes.retain(|it| !matches!(it, AddressAttribute::Broadcast(_)));
+        message.attributes.push(AddressAttribute::Flags(AddressFlags::Noprefixroute));
         request
     }
 
@@ -227,8 +214,6 @@ impl RtnetlinkClient {
             return Ok(());
         }
         let deleted = self.handle.link().del(link.header.index).execute().await;
-        check_netlink_result(deleted, &[ENODEV, ENOENT], || {
-            format!("delete device {name}")
-        })
+        check_netlink_result(deleted, &[ENODEV, ENOENT], || format!("delete device {name}"))
     }
 }

@@ -19,9 +19,7 @@ impl RtnetlinkClient {
         let mut found = Vec::new();
         for family in [AddressFamily::Inet, AddressFamily::Inet6] {
             let routes = self.list_routes(family).await?;
-            let main = routes
-                .iter()
-                .filter(|route| route_table_id(route) == MAIN_TABLE_ID);
+            let main = routes.iter().filter(|route| route_table_id(route) == MAIN_TABLE_ID);
             found.extend(main.flat_map(gateway_addresses));
         }
         found.retain(|address| !is_link_local(*address));
@@ -37,13 +35,10 @@ fn gateway_addresses(route: &RouteMessage) -> Vec<IpAddr> {
         RouteAttribute::Gateway(address) => to_ip_address(address),
         _ => None,
     };
-    let multipath = route
-        .attributes
-        .iter()
-        .flat_map(|attribute| match attribute {
-            RouteAttribute::MultiPath(hops) => hops.as_slice(),
-            _ => &[],
-        });
+    let multipath = route.attributes.iter().flat_map(|attribute| match attribute {
+        RouteAttribute::MultiPath(hops) => hops.as_slice(),
+        _ => &[],
+    });
     let multipath_gateways = multipath.flat_map(|hop| hop.attributes.iter().filter_map(gateway));
     let own = route.attributes.iter().filter_map(gateway);
     own.chain(multipath_gateways).collect()

@@ -53,11 +53,7 @@ impl RtnetlinkClient {
         route: &Route,
         tun: u32,
     ) -> Result<(), NetworkError> {
-        let request = self
-            .handle
-            .route()
-            .add(build_route_message(route, tun))
-            .replace();
+        let request = self.handle.route().add(build_route_message(route, tun)).replace();
         let (destination, table) = (route.destination, route.table);
         let action = || format!("add a route to {destination} in table {table}");
         check_netlink_result(request.execute().await, &[EAFNOSUPPORT], action)
@@ -98,9 +94,7 @@ impl RtnetlinkClient {
         routes: &[Route],
     ) -> Result<(), NetworkError> {
         self.remove_rules(|rule| {
-            !preferences
-                .iter()
-                .any(|range| has_preference_in_range(rule, range))
+            !preferences.iter().any(|range| has_preference_in_range(rule, range))
         })
         .await?;
         self.remove_routes(|found| {
@@ -119,12 +113,7 @@ impl RtnetlinkClient {
     ) -> Result<(), NetworkError> {
         // Delete the rules from last to first. The first rules keep the member's own packets out of
         // the TUN device, so they must outlive the others.
-        let rules = self
-            .list_rules()
-            .await?
-            .into_iter()
-            .rev()
-            .filter(is_getvpn_rule);
+        let rules = self.list_rules().await?.into_iter().rev().filter(is_getvpn_rule);
         for rule in rules.filter(should_remove) {
             let deleted = self.handle.rule().del(rule).execute().await;
             check_netlink_result(deleted, &[ENOENT], || "delete a routing rule".to_owned())?;
@@ -137,12 +126,7 @@ impl RtnetlinkClient {
         should_remove: impl Fn(&RouteMessage) -> bool,
     ) -> Result<(), NetworkError> {
         for family in [AddressFamily::Inet, AddressFamily::Inet6] {
-            for route in self
-                .list_routes(family)
-                .await?
-                .into_iter()
-                .filter(&should_remove)
-            {
+            for route in self.list_routes(family).await?.into_iter().filter(&should_remove) {
                 let deleted = self.handle.route().del(route).execute().await;
                 check_netlink_result(deleted, &[ESRCH, ENODEV], || "delete a route".to_owned())?;
             }
@@ -178,8 +162,7 @@ impl RtnetlinkClient {
 
 /// Returns whether getvpn installed `rule`, based on the rule's `protocol` attribute.
 pub(super) fn is_getvpn_rule(rule: &RuleMessage) -> bool {
-    rule.attributes
-        .contains(&RuleAttribute::Protocol(ROUTE_PROTOCOL))
+    rule.attributes.contains(&RuleAttribute::Protocol(ROUTE_PROTOCOL))
 }
 
 pub(super) fn has_preference_in_range(rule: &RuleMessage, range: &Range<u32>) -> bool {
@@ -209,10 +192,7 @@ fn build_rule_message(rule: &RoutingRule, preference: u32) -> RuleMessage {
     };
     attributes.push(RuleAttribute::Protocol(ROUTE_PROTOCOL));
     if let Some(mark) = rule.mark {
-        attributes.extend([
-            RuleAttribute::FwMark(mark.value),
-            RuleAttribute::FwMask(mark.mask),
-        ]);
+        attributes.extend([RuleAttribute::FwMark(mark.value), RuleAttribute::FwMask(mark.mask)]);
     }
     attributes.extend(rule.input_interface.clone().map(RuleAttribute::Iifname));
     attributes.extend(rule.output_interface.clone().map(RuleAttribute::Oifname));
@@ -257,14 +237,10 @@ fn build_route_message(route: &Route, tun: u32) -> RouteMessage {
                 // Set `onlink` to skip the kernel's gateway reachability check. The route to the
                 // gateway may not exist yet.
                 message.header.flags = RouteFlags::Onlink;
-                message
-                    .attributes
-                    .push(RouteAttribute::Gateway(gateway.into()));
+                message.attributes.push(RouteAttribute::Gateway(gateway.into()));
             }
             let metrics = hop.mtu.map(|mtu| vec![RouteMetric::Mtu(mtu)]);
-            message
-                .attributes
-                .extend(metrics.map(RouteAttribute::Metrics));
+            message.attributes.extend(metrics.map(RouteAttribute::Metrics));
             (RouteType::Unicast, RouteScope::Universe, Some(hop.device))
         }
     };
@@ -287,13 +263,10 @@ fn build_route_message(route: &Route, tun: u32) -> RouteMessage {
 
 /// Returns the destination prefix of `route`.
 pub(super) fn route_destination(route: &RouteMessage) -> Option<IpNet> {
-    let explicit = route
-        .attributes
-        .iter()
-        .find_map(|attribute| match attribute {
-            RouteAttribute::Destination(address) => to_ip_address(address),
-            _ => None,
-        });
+    let explicit = route.attributes.iter().find_map(|attribute| match attribute {
+        RouteAttribute::Destination(address) => to_ip_address(address),
+        _ => None,
+    });
     // Fall back to the unspecified address, because a default route has no destination attribute.
     let address = explicit.or(match route.header.address_family {
         AddressFamily::Inet => Some(Ipv4Addr::UNSPECIFIED.into()),
@@ -304,12 +277,9 @@ pub(super) fn route_destination(route: &RouteMessage) -> Option<IpNet> {
 }
 
 pub(super) fn route_table_id(route: &RouteMessage) -> u32 {
-    let explicit = route
-        .attributes
-        .iter()
-        .find_map(|attribute| match attribute {
-            RouteAttribute::Table(table) => Some(*table),
-            _ => None,
-        });
+    let explicit = route.attributes.iter().find_map(|attribute| match attribute {
+        RouteAttribute::Table(table) => Some(*table),
+        _ => None,
+    });
     explicit.unwrap_or(u32::from(route.header.table))
 }

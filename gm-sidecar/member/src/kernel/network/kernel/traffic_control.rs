@@ -23,15 +23,8 @@ impl RtnetlinkClient {
         let action = || format!("redirect packets from device {from} to device {to}");
         let qdisc = self.handle.qdisc().add(from.cast_signed()).ingress();
         check_netlink_result(qdisc.execute().await, &[EEXIST], action)?;
-        let existing = self
-            .handle
-            .traffic_filter(from.cast_signed())
-            .get()
-            .ingress();
-        if !super::collect_netlink_dump(existing.execute(), "show tc filters")
-            .await?
-            .is_empty()
-        {
+        let existing = self.handle.traffic_filter(from.cast_signed()).get().ingress();
+        if !super::collect_netlink_dump(existing.execute(), "show tc filters").await?.is_empty() {
             return Ok(());
         }
         let mut everything = TcU32Selector::default();
@@ -62,11 +55,7 @@ impl RtnetlinkClient {
         &self,
         from: u32,
     ) -> Result<(), NetworkError> {
-        let request = self
-            .handle
-            .traffic_filter(from.cast_signed())
-            .del()
-            .parent(INGRESS_QDISC);
+        let request = self.handle.traffic_filter(from.cast_signed()).del().parent(INGRESS_QDISC);
         check_netlink_result(request.execute().await, &[ENOENT, EINVAL, ENODEV], || {
             format!("stop redirecting packets from device {from}")
         })

@@ -98,8 +98,5 @@ fn networks_to_block(host: &HostNetwork, family: Family) -> Vec<IpNet> {
         return Vec::new();
     }
     let prefixes = host.egress.classify_subnets(default_route_prefix(family));
-    prefixes
-        .filter(|(_, unprotected)| !unprotected)
-        .map(|(network, _)| network)
-        .collect()
+    prefixes.filter(|(_, unprotected)| !unprotected).map(|(network, _)| network).collect()
 }

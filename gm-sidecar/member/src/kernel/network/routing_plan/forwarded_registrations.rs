@@ -74,14 +74,8 @@ mod tests {
             interfaces: vec!["eth0".to_owned()],
         };
         let found = |entry: KernelPolicyEntry, forwards: Vec<Family>| {
-            let plan = TrafficPlan {
-                entries: vec![entry],
-                ..TrafficPlan::default()
-            };
-            let host = HostNetwork {
-                forwarding_families: forwards,
-                ..HostNetwork::default()
-            };
+            let plan = TrafficPlan { entries: vec![entry], ..TrafficPlan::default() };
+            let host = HostNetwork { forwarding_families: forwards, ..HostNetwork::default() };
             build_rules(&plan, &params, &host)
         };
         let expected = RoutingRule {

@@ -3,10 +3,7 @@ use crate::kernel::network::egress_map::EgressRoute;
 use gm_core::member::traffic_plan::{FlowAction, KernelPolicyEntry, RuleOrigin};
 use gm_core::spd::AddressRange;
 
-const PROTECT: FlowAction = FlowAction::Protect {
-    outbound: true,
-    inbound: true,
-};
+const PROTECT: FlowAction = FlowAction::Protect { outbound: true, inbound: true };
 
 fn params() -> RoutingParams {
     RoutingParams {
@@ -42,10 +39,7 @@ fn plan(entries: &[(FlowAction, &str, &str)]) -> TrafficPlan {
 }
 
 fn host(address: &str) -> HostNetwork {
-    HostNetwork {
-        addresses: vec![address.parse().expect("address")],
-        ..HostNetwork::default()
-    }
+    HostNetwork { addresses: vec![address.parse().expect("address")], ..HostNetwork::default() }
 }
 
 /// Formats the access list's rules, omitting the rules for our own packets and for packets from the
@@ -57,12 +51,7 @@ fn entry_rules(routing: &RoutingPlan) -> Vec<String> {
         .filter(|rule| rule.mark.is_none() && rule.input_interface.is_none())
         .map(|rule| {
             let text = |network: Option<IpNet>| network.map_or("any".to_owned(), |n| n.to_string());
-            format!(
-                "{} -> {} in {}",
-                text(rule.source),
-                text(rule.destination),
-                rule.table
-            )
+            format!("{} -> {} in {}", text(rule.source), text(rule.destination), rule.table)
         })
         .collect()
 }
@@ -77,10 +66,7 @@ fn rules_follow_list_order_and_plaintext_uses_main_table() {
         &params(),
         &host("10.1.1.2"),
     );
-    assert_eq!(
-        entry_rules(&routing),
-        ["any -> 10.1.9.0/24 in 254", "any -> 10.1.0.0/16 in 7848"]
-    );
+    assert_eq!(entry_rules(&routing), ["any -> 10.1.9.0/24 in 254", "any -> 10.1.0.0/16 in 7848"]);
     assert_eq!(routing.rules[0].mark, Some(Mark::own(None)));
     assert_eq!(
         routing.routes,
@@ -101,19 +87,13 @@ fn source_rule_exists_only_if_host_can_route_from_that_source() {
     assert!(entry_rules(&routing).is_empty() && routing.routes.is_empty());
     host.other_addresses = vec!["10.7.0.1".parse().expect("address")];
     let routing = RoutingPlan::build(&policy, &params(), &host);
-    assert_eq!(
-        entry_rules(&routing),
-        ["10.7.0.0/16 -> 10.8.0.0/16 in 7848"]
-    );
+    assert_eq!(entry_rules(&routing), ["10.7.0.0/16 -> 10.8.0.0/16 in 7848"]);
     assert_eq!(routing.routes[0].preferred_source, None);
 }
 
 #[test]
 fn receive_only_flows_use_main_table() {
-    let receive = FlowAction::Protect {
-        outbound: false,
-        inbound: false,
-    };
+    let receive = FlowAction::Protect { outbound: false, inbound: false };
     let routing = RoutingPlan::build(
         &plan(&[(receive, "0.0.0.0/0", "0.0.0.0/0")]),
         &params(),
@@ -127,15 +107,9 @@ fn receive_only_flows_use_main_table() {
 fn unprotected_networks_precede_access_list() {
     let mut host = host("10.1.1.2");
     host.unprotected_networks = vec![network("10.1.5.0/24")];
-    let routing = RoutingPlan::build(
-        &plan(&[(PROTECT, "0.0.0.0/0", "0.0.0.0/0")]),
-        &params(),
-        &host,
-    );
-    assert_eq!(
-        entry_rules(&routing),
-        ["any -> 10.1.5.0/24 in 254", "any -> any in 7848"]
-    );
+    let routing =
+        RoutingPlan::build(&plan(&[(PROTECT, "0.0.0.0/0", "0.0.0.0/0")]), &params(), &host);
+    assert_eq!(entry_rules(&routing), ["any -> 10.1.5.0/24 in 254", "any -> any in 7848"]);
 }
 
 #[test]
@@ -151,9 +125,7 @@ fn a_network_behind_another_interface_does_not_hide_a_smaller_protected_one() {
 #[test]
 fn prefix_splitting_is_bounded() {
     let all = |last: &str| -> Vec<IpNet> {
-        (0..200)
-            .map(|number| network(&format!("10.{number}.{last}")))
-            .collect()
+        (0..200).map(|number| network(&format!("10.{number}.{last}"))).collect()
     };
     let (unprotected, protected) = (all("0.0/16"), all("1.0/24"));
     let split = subtract_protected_subnets(&unprotected, &protected);
@@ -174,11 +146,8 @@ fn gateway_intercepts_esp_for_hosts_behind_it() {
         metric: 0,
         unprotected: true,
     }]);
-    let routing = RoutingPlan::build(
-        &plan(&[(PROTECT, "10.0.0.0/8", "10.0.0.0/8")]),
-        &params(),
-        &host,
-    );
+    let routing =
+        RoutingPlan::build(&plan(&[(PROTECT, "10.0.0.0/8", "10.0.0.0/8")]), &params(), &host);
     let by_interface = |rule: &&RoutingRule| rule.input_interface.as_deref() == Some("eth0");
     let transit: Vec<_> = routing
         .rules
@@ -206,10 +175,7 @@ fn gateway_intercepts_esp_for_hosts_behind_it() {
         .collect();
     assert_eq!(
         intercepted,
-        [
-            (network("10.0.0.0/8"), RouteKind::Throw),
-            (network("10.7.0.0/16"), RouteKind::Local),
-        ]
+        [(network("10.0.0.0/8"), RouteKind::Throw), (network("10.7.0.0/16"), RouteKind::Local),]
     );
 }
 
@@ -233,15 +199,8 @@ fn routes_ipv6_multicast_to_tun_in_local_table() {
         &host("fd00::2"),
     );
     assert_eq!(
-        routing
-            .routes
-            .iter()
-            .map(|route| (route.table, route.kind))
-            .collect::<Vec<_>>(),
-        [
-            (7848, RouteKind::Tunnel),
-            (LOCAL_TABLE_ID, RouteKind::TunnelMulticast)
-        ]
+        routing.routes.iter().map(|route| (route.table, route.kind)).collect::<Vec<_>>(),
+        [(7848, RouteKind::Tunnel), (LOCAL_TABLE_ID, RouteKind::TunnelMulticast)]
     );
 }
 
@@ -254,9 +213,7 @@ fn port_ranges_stay_within_what_the_kernel_accepts() {
             destination_ports,
             ..Selector::from_address_ranges(all, all)
         };
-        build_acl_entry_rules(&selector, 1, &[None])
-            .pop()
-            .map(|it| it.destination_ports)
+        build_acl_entry_rules(&selector, 1, &[None]).pop().map(|it| it.destination_ports)
     };
     assert_eq!(routed(1024..=65_535), Some(Some((1024, 65_534))));
     assert_eq!(routed(0..=1023), Some(Some((1, 1023))));

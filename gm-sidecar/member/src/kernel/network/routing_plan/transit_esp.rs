@@ -36,10 +36,8 @@ pub(super) fn build_rules(
             input_interface: Some(interface.clone()),
             ..RoutingRule::new(family, MAIN_TABLE_ID)
         };
-        let intercepted = RoutingRule {
-            table: params.esp_intercept_table_id(),
-            ..arriving.clone()
-        };
+        let intercepted =
+            RoutingRule { table: params.esp_intercept_table_id(), ..arriving.clone() };
         for selector in inbound_bypass_selectors(plan).filter(|it| it.family() == family) {
             let sources: Vec<_> = selector
                 .source
@@ -48,23 +46,18 @@ pub(super) fn build_rules(
                 .map(|it| (it.prefix_len() != 0).then_some(it))
                 .collect();
             let bypass = build_acl_entry_rules(&selector, MAIN_TABLE_ID, &sources).into_iter();
-            rules.extend(bypass.map(|rule| RoutingRule {
-                input_interface: Some(interface.clone()),
-                ..rule
-            }));
+            rules.extend(
+                bypass.map(|rule| RoutingRule { input_interface: Some(interface.clone()), ..rule }),
+            );
         }
         // Deliver IPv4 fragments locally, so that the kernel reassembles them. Fragments have no
         // ports, so match them by the fwmark that the firewall sets.
         if family == Family::V4 {
-            rules.push(RoutingRule {
-                mark: Some(params.mark.fragment()),
-                ..intercepted.clone()
-            });
+            rules.push(RoutingRule { mark: Some(params.mark.fragment()), ..intercepted.clone() });
         }
-        for (protocol, destination_ports) in [
-            (UDP, Some((NAT_TRAVERSAL_PORT, NAT_TRAVERSAL_PORT))),
-            (ESP, None),
-        ] {
+        for (protocol, destination_ports) in
+            [(UDP, Some((NAT_TRAVERSAL_PORT, NAT_TRAVERSAL_PORT))), (ESP, None)]
+        {
             let protocol = Some(protocol);
             // Intercept only ESP from protected sources. Hosts behind this gateway may have IPsec
             // connections of their own.
@@ -83,11 +76,7 @@ pub(super) fn build_rules(
                 });
             }
             // Forward all other ESP, so that it is not encrypted twice.
-            rules.push(RoutingRule {
-                protocol,
-                destination_ports,
-                ..arriving.clone()
-            });
+            rules.push(RoutingRule { protocol, destination_ports, ..arriving.clone() });
         }
     }
     rules
@@ -109,18 +98,12 @@ fn protected_sources(plan: &TrafficPlan, family: Family) -> Vec<IpNet> {
     let selectors = plan
         .protected_selectors()
         .filter(|selector| selector.family() == family && !selector.is_between_members());
-    let mut networks = IpNet::aggregate(
-        &selectors
-            .flat_map(|selector| selector.source.cidr_prefixes())
-            .collect(),
-    );
+    let mut networks =
+        IpNet::aggregate(&selectors.flat_map(|selector| selector.source.cidr_prefixes()).collect());
     while networks.len() > MAX_SOURCE_PREFIXES {
         let longest = networks.iter().map(IpNet::prefix_len).max();
         let widen = |network: &IpNet| {
-            network
-                .supernet()
-                .filter(|_| Some(network.prefix_len()) == longest)
-                .unwrap_or(*network)
+            network.supernet().filter(|_| Some(network.prefix_len()) == longest).unwrap_or(*network)
         };
         networks = IpNet::aggregate(&networks.iter().map(widen).collect());
     }
@@ -137,18 +120,12 @@ pub(super) fn add_routes(
     for &family in &host.forwarding_families {
         for network in protected_destinations(plan, family) {
             let parts = host.egress.classify_subnets(network);
-            desired
-                .routes
-                .extend(parts.map(|(destination, behind)| Route {
-                    table: params.esp_intercept_table_id(),
-                    destination,
-                    kind: if behind {
-                        RouteKind::Local
-                    } else {
-                        RouteKind::Throw
-                    },
-                    preferred_source: None,
-                }));
+            desired.routes.extend(parts.map(|(destination, behind)| Route {
+                table: params.esp_intercept_table_id(),
+                destination,
+                kind: if behind { RouteKind::Local } else { RouteKind::Throw },
+                preferred_source: None,
+            }));
         }
     }
 }

@@ -31,10 +31,7 @@ fn build_packet(from: &str, protocol: u8, port: u16) -> Vec<u8> {
         std::net::IpAddr::V6(address) => address.octets().to_vec(),
     };
     let (mut header, to) = match address(from).is_ipv4() {
-        true => (
-            vec![0x45, 0, 0, 20 + length, 0, 0, 0, 0, 64, protocol, 0, 0],
-            OWN,
-        ),
+        true => (vec![0x45, 0, 0, 20 + length, 0, 0, 0, 0, 64, protocol, 0, 0], OWN),
         false => (vec![0x60, 0, 0, 0, 0, length, protocol, 64], "fd01::9"),
     };
     let addresses = [from, to].map(octets).concat();

@@ -23,9 +23,7 @@ fn start_proxy() -> TestPod {
     let pod = TestPod::start(&[]);
     ip("route add default via fd01::1");
     nft(PROXY);
-    wait_until("the DNAT to be seen", || {
-        pod.kernel.desired_rules().has_dnat
-    });
+    wait_until("the DNAT to be seen", || pod.kernel.desired_rules().has_dnat);
     pod
 }
 
@@ -34,10 +32,9 @@ fn start_proxy() -> TestPod {
 fn tcp_reaches_the_endpoint_from_outside_and_from_the_pod() {
     in_new_netns(|| {
         let mut pod = start_proxy();
-        for (service, endpoint, proxy) in [
-            ("10.96.0.8", "10.1.0.2", "10.1.0.9"),
-            ("fd96::8", "fd01::1", "fd01::9"),
-        ] {
+        for (service, endpoint, proxy) in
+            [("10.96.0.8", "10.1.0.2", "10.1.0.9"), ("fd96::8", "fd01::1", "fd01::9")]
+        {
             let listener = pod.far_away(|| TcpListener::bind((endpoint, 0)).expect("a socket"));
             pod.set_service(Tcp, Some(service), listener.local_addr());
             let connect = |to| TcpStream::connect_timeout(&(address(to), 80).into(), TIMEOUT);

@@ -52,11 +52,7 @@ fn enable_optional_parts(rules: &mut Rules) {
     let policies = r#"{"ingress": [], "egress": []}"#;
     rules.network_policies = serde_json::from_str(policies).expect("policies");
     rules.pod.announcements = Some(AnnouncementSettings::new(AnnouncementStep::Enforced));
-    (
-        rules.host_has_snat,
-        rules.is_forwarding,
-        rules.has_fast_path,
-    ) = (true, true, true);
+    (rules.host_has_snat, rules.is_forwarding, rules.has_fast_path) = (true, true, true);
     (rules.pod.denies_outsiders, rules.pod.has_resets) = (true, true);
     (rules.firewall.host_has_nat, rules.has_dnat) = (true, rules.firewall.is_pod);
     rules.firewall.redirect = rules.firewall.is_pod.then(|| "eth0".to_owned());
@@ -88,9 +84,7 @@ fn no_rule_drops_a_packet_without_counting_it() {
     for body in bodies.chain([render_connection_pause_rules()]) {
         for chain in body.split("chain ").skip(1) {
             let name = words(chain).next().expect("a name");
-            let reason = name
-                .split_once('_')
-                .and_then(|(_, rest)| Reason::parse(rest));
+            let reason = name.split_once('_').and_then(|(_, rest)| Reason::parse(rest));
             let is_counted = reason.is_some_and(|(reason, _)| {
                 chain.contains(&format!("{{\ncounter name {}\n", reason.label()))
             });
@@ -138,11 +132,7 @@ mod hosts {
         let mut all = all_rules();
         all.retain(|rules| !rules.firewall.is_pod);
         let tables = all.iter().flat_map(render_tables);
-        assert_kernel_accepts(
-            tables
-                .filter(|(table, _)| *table != TableId::FastPath)
-                .collect(),
-        );
+        assert_kernel_accepts(tables.filter(|(table, _)| *table != TableId::FastPath).collect());
     }
 }
 
@@ -160,29 +150,19 @@ fn drops_are_recorded_with_reason_and_peer_and_survive_new_rules() {
         let read = || {
             let reasons = Reason::ALL.iter().copied().collect();
             let flows = connect().and_then(|it| read_flows(&it, "pod", &reasons, Instant::now()));
-            BTreeSet::from_iter(flows.expect("flows").into_iter().map(|flow| {
-                (
-                    flow.reason,
-                    flow.group_id,
-                    flow.peer,
-                    flow.port,
-                    flow.packets,
-                )
-            }))
+            BTreeSet::from_iter(
+                flows
+                    .expect("flows")
+                    .into_iter()
+                    .map(|flow| (flow.reason, flow.group_id, flow.peer, flow.port, flow.packets)),
+            )
         };
         let expected = BTreeSet::from([
-            (
-                "clear_inbound",
-                Some(GROUP),
-                Some(address("10.1.0.2")),
-                0,
-                3,
-            ),
+            ("clear_inbound", Some(GROUP), Some(address("10.1.0.2")), 0, 3),
             ("no_endpoints", None, Some(address("10.96.0.7")), 53, 1),
         ]);
         wait_until("the drops", || read() == expected);
-        pod.kernel
-            .update_rules(|rules| rules.firewall.ike_ports = vec![849]);
+        pod.kernel.update_rules(|rules| rules.firewall.ike_ports = vec![849]);
         pod.flush();
         assert_eq!(read(), expected);
     });

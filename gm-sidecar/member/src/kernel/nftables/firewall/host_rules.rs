@@ -30,16 +30,9 @@ pub struct UplinkAddresses {
 /// Returns nftables rules that accept on-link DHCP requests. The host needs an address before it
 /// can register.
 pub(super) fn build_dhcp_request_rules(uplinks: &UplinkAddresses) -> Vec<String> {
-    let subnets = uplinks
-        .subnets
-        .iter()
-        .filter(|it| it.addr().is_ipv4() && it.prefix_len() < 32);
+    let subnets = uplinks.subnets.iter().filter(|it| it.addr().is_ipv4() && it.prefix_len() < 32);
     let renewals = subnets.map(|it| {
-        format!(
-            "udp sport 68 udp dport 67 ip saddr {} ip daddr {} accept",
-            it.addr(),
-            it.trunc()
-        )
+        format!("udp sport 68 udp dport 67 ip saddr {} ip daddr {} accept", it.addr(), it.trunc())
     });
     let discovery = [
         "ip daddr 255.255.255.255 udp sport 68 udp dport 67 accept",
@@ -68,18 +61,11 @@ pub(super) fn build_chains(
     let before = vec![
         Hook::BEFORE_RP_FILTER.to_string(),
         format!("ip frag-off & 0x3fff != 0 ip protocol udp iifname {protected} jump esp_fragment"),
-        format!(
-            "meta nfproto ipv6 {} iifname {protected} {}",
-            mark.cleared(),
-            mark.set()
-        ),
+        format!("meta nfproto ipv6 {} iifname {protected} {}", mark.cleared(), mark.set()),
     ];
     let after = vec![
         Hook::AFTER_RP_FILTER.to_string(),
-        format!(
-            "{mark} meta nfproto ipv6 iifname {protected} {}",
-            mark.cleared().set()
-        ),
+        format!("{mark} meta nfproto ipv6 iifname {protected} {}", mark.cleared().set()),
     ];
     [
         ("esp_fragment", build_fragment_rules(plan, mark)),

@@ -66,9 +66,7 @@ pub(super) fn build_icmp_error_jump_rules(plan: &TrafficPlan) -> Vec<String> {
     if !plan.outbound_rules().any(|(encrypted, _)| encrypted) {
         return Vec::new();
     }
-    ICMP_ERROR_MATCHES
-        .map(|errors| format!("{errors} jump {QUOTED_PACKET_CHAIN}"))
-        .to_vec()
+    ICMP_ERROR_MATCHES.map(|errors| format!("{errors} jump {QUOTED_PACKET_CHAIN}")).to_vec()
 }
 
 /// Builds nftables rules that drop an outgoing plaintext ICMP error if it quotes a protected
@@ -84,10 +82,7 @@ pub(super) fn build_quoted_packet_rules(plan: &TrafficPlan) -> Vec<String> {
         };
         format!("{} {verdict}", format_quoted_packet_match(selector))
     };
-    access_list_in_match_order(plan, Direction::Inbound)
-        .iter()
-        .map(rule)
-        .collect()
+    access_list_in_match_order(plan, Direction::Inbound).iter().map(rule).collect()
 }
 
 /// Builds the chains that give a gateway's own errors about protected packets a source address that
@@ -118,9 +113,7 @@ pub(super) fn build_source_chains(
         return Vec::new();
     }
     let jumps = ICMP_ERROR_MATCHES.map(|it| format!("{it} oifname {protected} jump error_source"));
-    let hook = [Hook::ICMP_ERROR_SOURCE.to_string()]
-        .into_iter()
-        .chain(jumps);
+    let hook = [Hook::ICMP_ERROR_SOURCE.to_string()].into_iter().chain(jumps);
     vec![("error_source", rules), ("own_errors", hook.collect())]
 }
 
@@ -137,10 +130,9 @@ fn format_quoted_packet_match(selector: &Selector) -> String {
     // member.
     let between_members = selector.is_between_members();
     parts.extend(between_members.then(|| Mark::MEMBER.to_string()));
-    for (offset, range) in [
-        (offsets.source, &selector.source),
-        (offsets.destination, &selector.destination),
-    ] {
+    for (offset, range) in
+        [(offsets.source, &selector.source), (offsets.destination, &selector.destination)]
+    {
         if !range.matches_all_addresses() && !between_members {
             let [first, last] = [range.start(), range.end()]
                 .map(|address| format!("{:#x}", address_to_u128(address)));

@@ -77,9 +77,7 @@ pub(super) fn build_chains(
     }
     drops.push(Reason::ClearOutbound.drop());
     for translated in ["reply ct status dnat", "original ct status snat"] {
-        routes.push(format!(
-            "{unmarked} ct direction {translated} jump {NAT_MARKING_CHAIN}"
-        ));
+        routes.push(format!("{unmarked} ct direction {translated} jump {NAT_MARKING_CHAIN}"));
     }
     let mut chains = vec![
         (POST_NAT_DROP_CHAIN, drops),
@@ -87,11 +85,7 @@ pub(super) fn build_chains(
         ("translated_route", routes),
         ("translated_source", translates),
     ];
-    chains.extend(
-        build_masquerade_chains(device, unmarked, uplinks)
-            .into_iter()
-            .flatten(),
-    );
+    chains.extend(build_masquerade_chains(device, unmarked, uplinks).into_iter().flatten());
     chains
 }
 
@@ -112,25 +106,15 @@ fn build_masquerade_chains(
     uplinks: &UplinkAddresses,
 ) -> Option<[(&'static str, Vec<String>); 2]> {
     let fallback = uplinks.tun_masquerade_source?;
-    if uplinks
-        .masquerade_sources
-        .values()
-        .all(|source| *source == fallback)
-    {
+    if uplinks.masquerade_sources.values().all(|source| *source == fallback) {
         return None;
     }
     let other_devices = format!("oifname != \"{device}\" accept");
     let mut translate = vec![Hook::SNAT_MASQUERADED.to_string(), other_devices.clone()];
     // Iterate in reverse, so that the most specific destination prefix matches first.
-    translate.extend(
-        uplinks
-            .masquerade_sources
-            .iter()
-            .rev()
-            .map(|(destination, source)| {
-                format!("ip daddr {destination} ip saddr @translated_on_tun snat ip to {source}")
-            }),
-    );
+    translate.extend(uplinks.masquerade_sources.iter().rev().map(|(destination, source)| {
+        format!("ip daddr {destination} ip saddr @translated_on_tun snat ip to {source}")
+    }));
     let learn = vec![
         Hook::LEARN_MASQUERADED.to_string(),
         other_devices,
@@ -140,10 +124,7 @@ fn build_masquerade_chains(
             Reason::ClearOutbound.drop()
         ),
     ];
-    Some([
-        ("masquerade_source", translate),
-        ("masquerade_learn", learn),
-    ])
+    Some([("masquerade_source", translate), ("masquerade_learn", learn)])
 }
 
 /// Builds nftables rules that set a firewall mark on NATed packets to protected destinations.
@@ -159,12 +140,8 @@ fn build_marking_rules(plan: &TrafficPlan, mark: Mark) -> Vec<String> {
         covered.insert(format!("{ip} saddr {source} {destination} return"));
         let set = format!("{destination} {} return", mark.set());
         marked.insert(format!("ct direction original ct status & snat == 0 {set}"));
-        marked.insert(format!(
-            "ct direction original ct reply {ip} daddr {source} {set}"
-        ));
-        marked.insert(format!(
-            "ct direction reply ct original {ip} daddr {source} {set}"
-        ));
+        marked.insert(format!("ct direction original ct reply {ip} daddr {source} {set}"));
+        marked.insert(format!("ct direction reply ct original {ip} daddr {source} {set}"));
     }
     covered.into_iter().chain(marked).collect()
 }

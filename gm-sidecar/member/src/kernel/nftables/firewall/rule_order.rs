@@ -25,10 +25,8 @@ pub(super) fn access_list_in_match_order(
     plan: &TrafficPlan,
     direction: Direction,
 ) -> Vec<(Selector, &KernelPolicyEntry)> {
-    let (local, group): (Vec<&KernelPolicyEntry>, Vec<&KernelPolicyEntry>) = plan
-        .entries
-        .iter()
-        .partition(|entry| entry.origin == RuleOrigin::Local);
+    let (local, group): (Vec<&KernelPolicyEntry>, Vec<&KernelPolicyEntry>) =
+        plan.entries.iter().partition(|entry| entry.origin == RuleOrigin::Local);
     let local = local.into_iter().map(|entry| match direction {
         Direction::Outbound => (entry.selector.clone(), entry),
         Direction::Inbound => (entry.selector.reversed(), entry),

@@ -72,19 +72,11 @@ pub(in crate::kernel::nftables) fn render(rules: &Rules) -> String {
             Hook::RESET_CONNECTIONS
         );
     }
-    text.extend(
-        rules
-            .firewall
-            .redirect
-            .as_deref()
-            .map(redirect::render_arrival),
-    );
+    text.extend(rules.firewall.redirect.as_deref().map(redirect::render_arrival));
     let migrating = rules.accept_migrating_senders();
     let announcements = Vec::from_iter(rules.accept_own_announcements());
     let exemptions = [&announcements[..], &migrating];
-    text + &rules
-        .firewall
-        .render_policy(&rules.enforced_plan(), outbound, inbound, exemptions)
+    text + &rules.firewall.render_policy(&rules.enforced_plan(), outbound, inbound, exemptions)
 }
 
 impl Firewall {
@@ -138,10 +130,7 @@ impl Firewall {
             text.push_str("\t}\n");
         };
         add_chain("unmatched", &build_unmatched_source_rules(plan));
-        add_chain(
-            icmp_errors::QUOTED_PACKET_CHAIN,
-            &icmp_errors::build_quoted_packet_rules(plan),
-        );
+        add_chain(icmp_errors::QUOTED_PACKET_CHAIN, &icmp_errors::build_quoted_packet_rules(plan));
         // The firewall of a host may drop packets that conntrack has not seen.
         if self.is_pod {
             for direction in [Direction::Outbound, Direction::Inbound] {
@@ -150,9 +139,8 @@ impl Firewall {
             }
         } else {
             let errors = icmp_errors::build_source_chains(plan, &protected, &self.uplinks);
-            for (chain_name, rules) in host_rules::build_chains(plan, &protected, self.mark)
-                .into_iter()
-                .chain(errors)
+            for (chain_name, rules) in
+                host_rules::build_chains(plan, &protected, self.mark).into_iter().chain(errors)
             {
                 add_chain(chain_name, &rules);
             }
@@ -166,11 +154,7 @@ impl Firewall {
                 add_chain(chain_name, &rules);
             }
             for (chain_name, direction, first) in [
-                (
-                    "outbound_before_nat",
-                    Direction::Outbound,
-                    outbound_exemptions,
-                ),
+                ("outbound_before_nat", Direction::Outbound, outbound_exemptions),
                 ("inbound_before_nat", Direction::Inbound, inbound_exemptions),
             ] {
                 let rules = build_policy_rules(plan, direction, PolicyCheckStage::BeforeNat);
@@ -189,10 +173,9 @@ impl Firewall {
                 ),
             );
         }
-        for (mut rules, direction) in [
-            (outbound, Direction::Outbound),
-            (inbound, Direction::Inbound),
-        ] {
+        for (mut rules, direction) in
+            [(outbound, Direction::Outbound), (inbound, Direction::Inbound)]
+        {
             rules.extend(match plan.closed {
                 true => self.build_closed_rules(plan, direction),
                 false => build_policy_rules(plan, direction, stage),
@@ -204,20 +187,10 @@ impl Firewall {
                 fragments::FRAGMENT_POLICY_CHAIN,
                 &fragments::build_marking_rules(plan, self.mark),
             );
-            add_chain(
-                fragments::FRAGMENT_BASE_CHAIN,
-                &fragments::build_base_chain_rules(self),
-            );
+            add_chain(fragments::FRAGMENT_BASE_CHAIN, &fragments::build_base_chain_rules(self));
         }
-        let hook = if plan.closed {
-            Hook::FIREWALL_BEFORE_SNAT
-        } else {
-            Hook::FIREWALL_OUT
-        };
-        add_chain(
-            "output",
-            &self.build_output_rules(plan, hook, "outbound_policy"),
-        );
+        let hook = if plan.closed { Hook::FIREWALL_BEFORE_SNAT } else { Hook::FIREWALL_OUT };
+        add_chain("output", &self.build_output_rules(plan, hook, "outbound_policy"));
         add_chain(
             "input",
             &self.build_input_rules(Hook::FIREWALL_IN, &unprotected, "inbound_policy"),
@@ -226,18 +199,11 @@ impl Firewall {
         // mark, which exempts them from the outbound rules.
         let in_transit = format!("iifname {protected} oifname {protected}");
         let mark_and_accept = format!("{} accept", self.mark.set());
-        let decrypted = self
-            .redirect
-            .as_ref()
-            .map(|_| format!("\n{} accept", Mark::DECRYPTED));
+        let decrypted = self.redirect.as_ref().map(|_| format!("\n{} accept", Mark::DECRYPTED));
         add_chain(
             "forward",
             &[
-                format!(
-                    "{}{}",
-                    Hook::FIREWALL_FORWARD,
-                    decrypted.unwrap_or_default()
-                ),
+                format!("{}{}", Hook::FIREWALL_FORWARD, decrypted.unwrap_or_default()),
                 format!("{in_transit} meta l4proto esp {mark_and_accept}"),
                 format!("{in_transit} udp dport 4500 {mark_and_accept}"),
                 format!(
@@ -306,11 +272,7 @@ impl Firewall {
         let own = self.build_own_traffic_matches().into_iter();
         rules.extend(own.map(|conditions| format!("{} {conditions}accept", self.mark)));
         if self.redirect.is_some() {
-            rules.push(format!(
-                "{} {} accept",
-                Tag::REDIRECTED,
-                Mark::REDIRECTED.set()
-            ));
+            rules.push(format!("{} {} accept", Tag::REDIRECTED, Mark::REDIRECTED.set()));
         }
         rules.push(format!("icmpv6 type {{ {ND_AND_MLD_TYPES} }} accept"));
         rules.push("meta l4proto igmp accept".to_owned());
@@ -420,10 +382,7 @@ fn build_policy_rules(
         return rules;
     }
     if plan.exposed {
-        rules.push(format!(
-            "counter name {FAIL_OPEN_COUNTER_PREFIX}{}",
-            direction.name()
-        ));
+        rules.push(format!("counter name {FAIL_OPEN_COUNTER_PREFIX}{}", direction.name()));
     }
     if direction == Direction::Outbound && !build_unmatched_source_rules(plan).is_empty() {
         rules.push("jump unmatched".to_owned());
@@ -524,8 +483,5 @@ fn build_rules_for_entry(
 /// Returns a rule that counts and allows plaintext packets matching `selector`.
 fn build_bypass_rule(selector: &Selector, direction: Direction) -> String {
     let conditions = format_selector_match(selector);
-    format!(
-        "{conditions} counter name {BYPASS_COUNTER_PREFIX}{} return",
-        direction.name()
-    )
+    format!("{conditions} counter name {BYPASS_COUNTER_PREFIX}{} return", direction.name())
 }

@@ -62,11 +62,8 @@ pub(super) fn render(rules: &Rules) -> String {
         );
         if condition.is_empty() {
             // Match `Frontend::ALL_PORTS`.
-            let _ = writeln!(
-                lookups,
-                "{key} & 0 @{name}_targets {}",
-                Reason::BlockedService.drop()
-            );
+            let _ =
+                writeln!(lookups, "{key} & 0 @{name}_targets {}", Reason::BlockedService.drop());
         }
         let _ = writeln!(
             forwarded,
@@ -79,11 +76,7 @@ pub(super) fn render(rules: &Rules) -> String {
     if rules.has(TableId::Services) {
         // Flows that predate the pod's translation pass here. The member restarts those of UDP, and
         // takes over or resets those of TCP. It can do neither for SCTP.
-        let protocols = if encrypts {
-            "meta l4proto != sctp "
-        } else {
-            ""
-        };
+        let protocols = if encrypts { "meta l4proto != sctp " } else { "" };
         let _ = write!(guard, "{protocols}ct status confirmed return\n{lookups}");
     }
     for network in &rules.pod.services.networks {

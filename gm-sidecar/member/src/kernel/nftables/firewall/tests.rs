@@ -41,48 +41,26 @@ fn between(source: &str, destination: &str) -> Selector {
 }
 
 fn web(source: &str, destination: &str) -> Selector {
-    Selector {
-        protocol: Some(6),
-        destination_ports: 443..=443,
-        ..between(source, destination)
-    }
+    Selector { protocol: Some(6), destination_ports: 443..=443, ..between(source, destination) }
 }
 
-const PROTECT_BOTH: FlowAction = FlowAction::Protect {
-    outbound: true,
-    inbound: true,
-};
+const PROTECT_BOTH: FlowAction = FlowAction::Protect { outbound: true, inbound: true };
 
 fn open_plan() -> TrafficPlan {
-    let entry = |origin, treatment, selector| KernelPolicyEntry {
-        origin,
-        treatment,
-        selector,
-    };
+    let entry = |origin, treatment, selector| KernelPolicyEntry { origin, treatment, selector };
     let group = RuleOrigin::Group(7);
     TrafficPlan {
         closed: false,
         exposed: false,
         allow_plaintext: Vec::new(),
         entries: vec![
-            entry(
-                RuleOrigin::Local,
-                FlowAction::Plaintext,
-                web("0.0.0.0/0", "10.9.0.0/16"),
-            ),
-            entry(
-                group,
-                FlowAction::Plaintext,
-                between("10.1.0.0/16", "10.1.9.0/24"),
-            ),
+            entry(RuleOrigin::Local, FlowAction::Plaintext, web("0.0.0.0/0", "10.9.0.0/16")),
+            entry(group, FlowAction::Plaintext, between("10.1.0.0/16", "10.1.9.0/24")),
             entry(group, PROTECT_BOTH, between("10.1.0.0/16", "10.1.0.0/16")),
             entry(group, PROTECT_BOTH, web("10.1.0.0/16", "10.2.0.0/16")),
             entry(
                 group,
-                FlowAction::Protect {
-                    outbound: false,
-                    inbound: false,
-                },
+                FlowAction::Protect { outbound: false, inbound: false },
                 between("fd00:1::/32", "fd00:1::/32"),
             ),
         ],
@@ -101,10 +79,7 @@ fn closed_plan() -> TrafficPlan {
 /// Asserts that `text` equals the golden file, reporting the first line that differs.
 /// `GETVPN_BLESS=1` rewrites the file.
 fn assert_golden(text: &str, file: &str) {
-    let path = format!(
-        "{}/src/kernel/nftables/firewall/{file}",
-        env!("CARGO_MANIFEST_DIR")
-    );
+    let path = format!("{}/src/kernel/nftables/firewall/{file}", env!("CARGO_MANIFEST_DIR"));
     if std::env::var_os("GETVPN_BLESS").is_some() {
         std::fs::write(&path, text).expect("written");
     }
@@ -117,32 +92,21 @@ fn assert_golden(text: &str, file: &str) {
 
 #[test]
 fn closed_ruleset_matches_golden_file() {
-    assert_golden(
-        &test_firewall().build_ruleset(&closed_plan()),
-        "golden_closed.nft",
-    );
+    assert_golden(&test_firewall().build_ruleset(&closed_plan()), "golden_closed.nft");
 }
 
 #[test]
 fn registered_ruleset_matches_golden_file() {
-    assert_golden(
-        &test_firewall().build_ruleset(&open_plan()),
-        "golden_open.nft",
-    );
+    assert_golden(&test_firewall().build_ruleset(&open_plan()), "golden_open.nft");
 }
 
 // GET VPN row 172
 #[test]
 fn registration_removes_fail_close_rules() {
     let ssh = closed_plan().allow_plaintext;
-    let open = TrafficPlan {
-        allow_plaintext: ssh,
-        ..open_plan()
-    };
-    let (closed, open) = (
-        test_firewall().build_ruleset(&closed_plan()),
-        test_firewall().build_ruleset(&open),
-    );
+    let open = TrafficPlan { allow_plaintext: ssh, ..open_plan() };
+    let (closed, open) =
+        (test_firewall().build_ruleset(&closed_plan()), test_firewall().build_ruleset(&open));
     for rule in ["sport 22 ", "goto drop_closed_outbound"] {
         assert!(closed.contains(rule), "{closed}");
         assert!(!open.contains(rule), "{open}");
@@ -172,12 +136,7 @@ fn the_kernel_accepts_the_rules_with_and_without_nat() {
         let exposed = TrafficPlan::for_unregistered_member(false, Vec::new());
         for plan in [closed_plan(), open_plan(), exposed] {
             for host_has_nat in [false, true] {
-                Firewall {
-                    host_has_nat,
-                    ..test_firewall()
-                }
-                .install(&plan)
-                .expect("rules");
+                Firewall { host_has_nat, ..test_firewall() }.install(&plan).expect("rules");
             }
         }
     });
@@ -190,12 +149,9 @@ fn only_the_default_mark_ignores_other_bits() {
         ip("link add eth0 up type veth peer name far");
         ip("address add 10.0.0.1/24 dev eth0");
         let passes = |configured| {
-            Firewall {
-                mark: Mark::own(configured),
-                ..test_firewall()
-            }
-            .install(&closed_plan())
-            .expect("rules");
+            Firewall { mark: Mark::own(configured), ..test_firewall() }
+                .install(&closed_plan())
+                .expect("rules");
             [0x47, 0x1_0047, 0x0f47].map(|mark| {
                 let socket = UdpSocket::bind("10.0.0.1:0").expect("a socket");
                 SockRef::from(&socket).set_mark(mark).expect("marked");
@@ -224,9 +180,7 @@ fn restricted_mark_exempts_only_esp_and_key_server_ports() {
             let closed = TrafficPlan::for_unregistered_member(true, Vec::new());
             firewall.install(&closed).expect("installed");
             let socket = UdpSocket::bind("10.0.0.1:0").expect("a socket");
-            SockRef::from(&socket)
-                .set_mark(firewall.mark.value)
-                .expect("marked");
+            SockRef::from(&socket).set_mark(firewall.mark.value).expect("marked");
             [4500, 848, 53].map(|port| socket.send_to(b"?", ("10.0.0.2", port)).is_ok())
         };
         assert_eq!(sent(None), [true, true, true]);
@@ -240,18 +194,12 @@ fn restricted_mark_exempts_only_esp_and_key_server_ports() {
 fn drops_plaintext_icmp_error_quoting_protected_packet() {
     in_new_netns(|| {
         ip("link set lo up");
-        let firewall = Firewall {
-            interfaces: vec!["lo".to_owned()],
-            ..test_firewall()
-        };
+        let firewall = Firewall { interfaces: vec!["lo".to_owned()], ..test_firewall() };
         let plan = TrafficPlan {
             entries: vec![KernelPolicyEntry {
                 origin: RuleOrigin::Group(7),
                 treatment: PROTECT_BOTH,
-                selector: Selector {
-                    protocol: Some(17),
-                    ..between("127.0.0.0/8", "127.0.0.0/8")
-                },
+                selector: Selector { protocol: Some(17), ..between("127.0.0.0/8", "127.0.0.0/8") },
             }],
             ..TrafficPlan::default()
         };
@@ -282,24 +230,15 @@ fn parses_the_samples_of_unmatched_sources() {
     ));
     assert_eq!(none, []);
     let pair = |source: &str, destination: &str| {
-        (
-            source.parse().expect("address"),
-            destination.parse().expect("address"),
-        )
+        (source.parse().expect("address"), destination.parse().expect("address"))
     };
-    assert_eq!(
-        some,
-        [pair("192.0.2.2", "10.1.0.2"), pair("192.0.2.9", "10.1.0.3")]
-    );
+    assert_eq!(some, [pair("192.0.2.2", "10.1.0.2"), pair("192.0.2.9", "10.1.0.3")]);
 }
 
 /// NetworkPolicies and the check for announcements accept only untracked probes.
 #[test]
 fn probes_are_untracked_for_a_member_on_a_node() {
-    let on_node = Firewall {
-        operator: None,
-        ..test_firewall()
-    };
+    let on_node = Firewall { operator: None, ..test_firewall() };
     let text = on_node.build_ruleset(&open_plan());
     let probes = (text.lines()).filter(|line| line.contains("tcp sport 61009 tcp dport 61009"));
     let (untracked, others): (Vec<_>, Vec<_>) =

@@ -22,21 +22,13 @@ impl Firewall {
     ) -> String {
         let (side, tag) = self.tunnel_matches(direction);
         let tagged = tag.map(|tag| format!("\n{tag} {action}"));
-        format!(
-            "{side} \"{}\" {action}{}",
-            self.device,
-            tagged.unwrap_or_default()
-        )
+        format!("{side} \"{}\" {action}{}", self.device, tagged.unwrap_or_default())
     }
 
     /// Returns the match for all other packets.
     pub(in crate::kernel::nftables) fn not_tunneled(&self, direction: FlowDirection) -> String {
         let (side, tag) = self.tunnel_matches(direction);
         let untagged = tag.map(|tag| format!(" {}", tag.is_absent()));
-        format!(
-            "{side} != \"{}\"{}",
-            self.device,
-            untagged.unwrap_or_default()
-        )
+        format!("{side} != \"{}\"{}", self.device, untagged.unwrap_or_default())
     }
 }

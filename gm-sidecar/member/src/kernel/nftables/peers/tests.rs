@@ -34,13 +34,8 @@ const DESTINATIONS: [[&str; 2]; 11] = [
     ["ff15::2"; 2],
 ];
 /// Networks of rules. `None` stands for `between: Members`.
-const NETWORKS: [Option<&str>; 5] = [
-    None,
-    Some("224.0.0.251/32"),
-    Some("239.1.0.0/16"),
-    Some("ff02::fb/128"),
-    Some("ff15::1/128"),
-];
+const NETWORKS: [Option<&str>; 5] =
+    [None, Some("224.0.0.251/32"), Some("239.1.0.0/16"), Some("ff02::fb/128"), Some("ff15::1/128")];
 /// Counts the datagrams that arrive, and those that pass the firewall.
 const ARRIVALS: &str = "table inet arrivals { counter seen { }; counter passed { }; \
     chain a { type filter hook input priority -100; udp length 13 counter name seen; }; \
@@ -65,10 +60,7 @@ fn build_plan(rules: &[Rule]) -> TrafficPlan {
             plan.entries.push(KernelPolicyEntry {
                 origin: RuleOrigin::Group(GROUP),
                 treatment: match encrypts {
-                    true => FlowAction::Protect {
-                        outbound: true,
-                        inbound: true,
-                    },
+                    true => FlowAction::Protect { outbound: true, inbound: true },
                     false => FlowAction::Plaintext,
                 },
                 selector,
@@ -81,10 +73,7 @@ fn build_plan(rules: &[Rule]) -> TrafficPlan {
 /// Returns a socket that sends broadcast and multicast on `device`.
 fn bind(source: &str, device: &str) -> UdpSocket {
     let socket = UdpSocket::bind((source, 0)).expect("a socket");
-    let (options, index) = (
-        SockRef::from(&socket),
-        nix::net::if_::if_nametoindex(device),
-    );
+    let (options, index) = (SockRef::from(&socket), nix::net::if_::if_nametoindex(device));
     let result = match address(source) {
         IpAddr::V4(source) => (options.set_multicast_if_v4(&source))
             .and(options.set_broadcast(true))
@@ -130,16 +119,11 @@ fn a_receiver_drops_exactly_the_plaintext_that_a_sender_encrypts() {
             DESTINATIONS.map(|[_, destination]| join_if_multicast(address(destination)));
         wait_until("the second address to be seen", || {
             let subnets = &pod.kernel.desired_rules().firewall.uplinks.subnets;
-            subnets
-                .iter()
-                .any(|subnet| subnet.addr() == address("10.1.0.10"))
+            subnets.iter().any(|subnet| subnet.addr() == address("10.1.0.10"))
         });
         nft(ARRIVALS);
-        let rule = (
-            select(&NETWORKS[..]),
-            prop::bool::weighted(0.7),
-            prop::option::of(53..=54_u16),
-        );
+        let rule =
+            (select(&NETWORKS[..]), prop::bool::weighted(0.7), prop::option::of(53..=54_u16));
         let last = subsequence(vec![(None, true, None)], 0..=1);
         let policies = (prop::collection::vec(rule, 0..5), last);
         let mut runner = TestRunner::new(Config {

@@ -19,9 +19,7 @@ fn bind_to_interface(source: &str, port: u16, interface: &str) -> UdpSocket {
     let socket = UdpSocket::bind((source, port)).expect("a socket");
     let bound = SockRef::from(&socket).bind_device(Some(interface.as_bytes()));
     bound.expect("bound");
-    socket
-        .set_read_timeout(Some(Duration::from_secs(10)))
-        .expect("a timeout");
+    socket.set_read_timeout(Some(Duration::from_secs(10))).expect("a timeout");
     socket
 }
 
@@ -87,20 +85,17 @@ fn multicast_follows_the_migration_step_and_reaches_the_own_pod() {
     in_new_netns(|| {
         let mut pod = TestPod::start(&[MEMBER]);
         let mut plan = between_members();
-        let mut multicast = protect(&["239.1.0.0/16".parse().expect("a network")])
-            .entries
-            .remove(0);
+        let mut multicast =
+            protect(&["239.1.0.0/16".parse().expect("a network")]).entries.remove(0);
         multicast.selector.source = multicast.selector.family().address_range();
         plan.entries.push(multicast);
         pod.set_policy(&plan);
         let server = bind_to_interface("0.0.0.0", 53, "eth0");
         let joined = server.join_multicast_v4(&[239, 1, 1, 1].into(), &[10, 1, 0, 9].into());
         joined.expect("joined");
-        for (step, fate) in [
-            (InboundOnly, Plaintext),
-            (InboundOptional, Encrypted),
-            (Bidirectional, Encrypted),
-        ] {
+        for (step, fate) in
+            [(InboundOnly, Plaintext), (InboundOptional, Encrypted), (Bidirectional, Encrypted)]
+        {
             pod.change(|feed| feed.steps = [(address(OWN), step)].into());
             let socket = UdpSocket::bind("0.0.0.0:0").expect("a socket");
             assert_eq!(pod.send(&socket, "239.1.1.1"), fate, "{step:?}");
@@ -118,10 +113,8 @@ fn multicast_follows_the_migration_step_and_reaches_the_own_pod() {
 #[ignore = "needs root"]
 fn a_handover_neither_adds_nor_removes_the_qdisc_because_that_drops_packets() {
     let tc = |arguments: &str| {
-        let output = std::process::Command::new("tc")
-            .args(arguments.split(' '))
-            .output()
-            .expect("tc");
+        let output =
+            std::process::Command::new("tc").args(arguments.split(' ')).output().expect("tc");
         assert!(output.status.success(), "{output:?}");
         String::from_utf8_lossy(&output.stdout).into_owned()
     };

@@ -24,37 +24,22 @@ use crate::kernel::nftables::match_expressions::{
 use crate::kernel::nftables::{Rules, peers};
 
 fn chain_name(direction: FlowDirection, treatment: Treatment) -> String {
-    FlowSet {
-        treatment,
-        direction,
-    }
-    .name()
+    FlowSet { treatment, direction }.name()
 }
 
 pub(super) fn render_sets() -> String {
     let peers = FAMILIES.map(|(_, version)| format!("set peers_{version} {{ type {version}_addr; size 512; flags dynamic,timeout; timeout 3600s; gc-interval 60s; }}\n"));
-    peers
-        .into_iter()
-        .chain(FlowSet::all().map(FlowSet::render_declarations))
-        .collect()
+    peers.into_iter().chain(FlowSet::all().map(FlowSet::render_declarations)).collect()
 }
 
 fn opposite(direction: FlowDirection) -> FlowDirection {
-    if direction == Inbound {
-        Outbound
-    } else {
-        Inbound
-    }
+    if direction == Inbound { Outbound } else { Inbound }
 }
 
 /// Renders the chains that count the requests and the responses of each set.
 fn render_counting_chains(rules: &Rules) -> String {
     let mut text = String::new();
-    for set @ FlowSet {
-        treatment,
-        direction,
-    } in FlowSet::all()
-    {
+    for set @ FlowSet { treatment, direction } in FlowSet::all() {
         let is_rejected =
             rules.pod.denies_outsiders && (direction, treatment) == (Inbound, Outsider);
         let name = set.name();
@@ -63,11 +48,7 @@ fn render_counting_chains(rules: &Rules) -> String {
             false => "accept".to_owned(),
         };
         if treatment != Unclassified {
-            let _ = writeln!(
-                text,
-                "chain {name} {{\n{}}}",
-                set.render_rules(direction, verdict)
-            );
+            let _ = writeln!(text, "chain {name} {{\n{}}}", set.render_rules(direction, verdict));
         }
         if matches!(treatment, Unclassified | Encrypted) {
             let _ = writeln!(
@@ -90,28 +71,17 @@ pub(super) fn render_chains(rules: &Rules) -> String {
         .collect();
     let (first, last) = (OPERATOR_SOURCE_PORTS.start, OPERATOR_SOURCE_PORTS.end - 1);
     let from_operator = firewall.operator.map(|it| {
-        format!(
-            "\ntcp sport {} tcp dport {first}-{last} ct direction reply accept",
-            it.port()
-        )
+        format!("\ntcp sport {} tcp dport {first}-{last} ct direction reply accept", it.port())
     });
     // Match the most frequent traffic first, because each evaluated rule adds per-packet cost.
     for (direction, hook, frequent, local) in [
         (
             Inbound,
             Hook::RECORD_PLAINTEXT_IN,
-            format!(
-                "udp dport {{ 4500{control} }} accept{}",
-                from_operator.unwrap_or_default()
-            ),
+            format!("udp dport {{ 4500{control} }} accept{}", from_operator.unwrap_or_default()),
             "iif",
         ),
-        (
-            Outbound,
-            Hook::RECORD_PLAINTEXT_OUT,
-            format!("{own_mark} accept"),
-            "oif",
-        ),
+        (Outbound, Hook::RECORD_PLAINTEXT_OUT, format!("{own_mark} accept"), "oif"),
     ] {
         let name = format!("{direction:?}").to_lowercase();
         let [encrypted_reply, reply] =
@@ -131,11 +101,7 @@ pub(super) fn render_chains(rules: &Rules) -> String {
              ct state related accept\ntcp flags & (syn | ack) != syn accept\ngoto classify_{name}\n",
             firewall.if_tunneled(direction, &format!("goto device_{name}")),
             rules.skip_unprotected(local),
-            hosts.skip_outsiders(if direction == Inbound {
-                "daddr"
-            } else {
-                "saddr"
-            }),
+            hosts.skip_outsiders(if direction == Inbound { "daddr" } else { "saddr" }),
         );
         let _ = writeln!(
             text,
@@ -189,11 +155,7 @@ fn render_classification_rules(rules: &Rules, direction: FlowDirection) -> Strin
             if direction == Inbound && rules.pod.kubelet_probes.contains(&entry.selector) {
                 let _ = write!(exceptions, "ct mark & {NOT_KUBELET_FLOW:#x} == 0 ");
             }
-            let _ = writeln!(
-                exceptions,
-                "{} goto {chain}",
-                format_selector_match(&selector)
-            );
+            let _ = writeln!(exceptions, "{} goto {chain}", format_selector_match(&selector));
         } else if selector.is_multicast() {
             let _ = writeln!(others, "{} goto {chain}", format_selector_match(&selector));
         }
@@ -205,20 +167,11 @@ fn render_classification_rules(rules: &Rules, direction: FlowDirection) -> Strin
     };
     for (ip, version) in FAMILIES {
         let other = peers::match_other_destinations(rules, ip);
-        let _ = writeln!(
-            others,
-            "{other} goto {}",
-            chain_name(direction, unauthenticated)
-        );
-        let sets = [format!("@members_{version}")]
-            .into_iter()
-            .chain(rules.pod.hosts.network_set(ip, ..));
+        let _ = writeln!(others, "{other} goto {}", chain_name(direction, unauthenticated));
+        let sets =
+            [format!("@members_{version}")].into_iter().chain(rules.pod.hosts.network_set(ip, ..));
         for set in sets {
-            let _ = write!(
-                outsiders,
-                "{ip} {} != {set} ",
-                peer_address_keyword(direction)
-            );
+            let _ = write!(outsiders, "{ip} {} != {set} ", peer_address_keyword(direction));
         }
         let _ = writeln!(outsiders, "goto {}", chain_name(direction, Outsider));
     }
@@ -226,10 +179,7 @@ fn render_classification_rules(rules: &Rules, direction: FlowDirection) -> Strin
         Inbound => outsiders + &others,
         Outbound => others + &outsiders,
     };
-    format!(
-        "{exceptions}{by_address}{members}goto {}\n",
-        chain_name(direction, NoRule)
-    )
+    format!("{exceptions}{by_address}{members}goto {}\n", chain_name(direction, NoRule))
 }
 
 /// Returns whether a bypass selector matches on the source port but not the destination port.

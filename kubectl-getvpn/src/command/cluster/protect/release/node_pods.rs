@@ -131,8 +131,6 @@ async fn open_readiness_gate(namespaced: &Connection, pod: &Pod) -> Result<(), C
         Err(kube::Error::Api(status)) if status.code == 404 => Ok(()),
         patched => patched
             .map(drop)
-            .map_err(ClusterError::wrap_api_error(format!(
-                "set the readiness gate of pod {name}"
-            ))),
+            .map_err(ClusterError::wrap_api_error(format!("set the readiness gate of pod {name}"))),
     }
 }

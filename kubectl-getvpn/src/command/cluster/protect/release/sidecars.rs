@@ -39,10 +39,7 @@ pub(super) async fn release(
             .filter(|it| !nodes.has_pod(it) && !is_released_by_uid.contains_key(&it.uid()));
         let attempts = stream::iter(untried)
             .map(async |pod| (pod.uid(), release_or_report(namespaced, pod).await));
-        let outcomes: Vec<_> = attempts
-            .buffer_unordered(MAX_CONCURRENT_PODS)
-            .collect()
-            .await;
+        let outcomes: Vec<_> = attempts.buffer_unordered(MAX_CONCURRENT_PODS).collect().await;
         is_released_by_uid.extend(outcomes);
         pods.retain(|it| is_released_by_uid.get(&it.uid()) != Some(&true));
 

@@ -98,14 +98,10 @@ impl RemainingWork {
         }) {
             return Ok(None);
         }
-        let policies: Vec<NetworkPolicy> = namespaced
-            .list(Some(&selector), "list NetworkPolicies")
-            .await?;
-        let has_orphaned_pods = members.is_empty()
-            && list_eligible_pods(&namespaced)
-                .await?
-                .iter()
-                .any(runs_member);
+        let policies: Vec<NetworkPolicy> =
+            namespaced.list(Some(&selector), "list NetworkPolicies").await?;
+        let has_orphaned_pods =
+            members.is_empty() && list_eligible_pods(&namespaced).await?.iter().any(runs_member);
         let is_done = !is_released
             && !has_orphaned_pods
             && groups.is_empty()
@@ -195,10 +191,7 @@ impl RemainingWork {
             };
             let mut for_pods = members.iter().filter(|it| it.spec.pod_selector.is_some());
             Ok(for_pods.find(|it| !is_announced(it)).map_or(Ok(()), |it| {
-                Err(format!(
-                    "waiting for the operator to update GroupMember `{}`",
-                    it.name_any()
-                ))
+                Err(format!("waiting for the operator to update GroupMember `{}`", it.name_any()))
             }))
         })
         .await
@@ -213,15 +206,10 @@ impl RemainingWork {
             nodes.refresh(namespaced).await?;
             let mut pods = list_eligible_pods(namespaced).await?;
             pods.retain(runs_member);
-            let staying = pods
-                .iter()
-                .filter(|it| uses_node_agent(it) && !is_leaving(it));
+            let staying = pods.iter().filter(|it| uses_node_agent(it) && !is_leaving(it));
             // The operator removes the members itself, unless it is older than 0.4.0, the namespace
             // is released, or the GroupMember is gone.
-            let member = self
-                .fetch_member()
-                .await?
-                .filter(|member| member.leaving().is_some());
+            let member = self.fetch_member().await?.filter(|member| member.leaving().is_some());
             match member.filter(|_| !self.is_released) {
                 Some(member) if member.leaving() < Some(LeavingPhase::RemovingMembers) => {
                     return Ok(Err(own_resources::describe_progress(&member)));
@@ -231,9 +219,8 @@ impl RemainingWork {
             }
             // The operator removes a member on a node without that node, but only the kubelet can
             // stop a sidecar.
-            stranded = pods
-                .extract_if(.., |it| !uses_node_agent(it) && nodes.has_pod(it))
-                .collect();
+            stranded =
+                pods.extract_if(.., |it| !uses_node_agent(it) && nodes.has_pod(it)).collect();
             let Some(first) = pods.first() else {
                 return Ok(Ok(()));
             };
@@ -246,11 +233,7 @@ impl RemainingWork {
             };
             Ok(Err(format!(
                 "{}; {reason}",
-                counted(
-                    pods.len(),
-                    "pod is still a member",
-                    "pods are still members"
-                )
+                counted(pods.len(), "pod is still a member", "pods are still members")
             )))
         };
         let subject = format!("pods of {namespace}");
@@ -300,9 +283,8 @@ impl RemainingWork {
         if !self.keeps_group_members {
             let created_by_plugin = ListParams::default().labels(&created_by_selector());
             let policies = namespaced.namespaced_api::<NetworkPolicy>();
-            let deleted = policies
-                .delete_collection(&namespaced.delete_params(), &created_by_plugin)
-                .await;
+            let deleted =
+                policies.delete_collection(&namespaced.delete_params(), &created_by_plugin).await;
             deleted.map_err(ClusterError::wrap_api_error(
                 "delete the NetworkPolicies that this plugin generated",
             ))?;
@@ -349,9 +331,7 @@ pub(in crate::command::cluster::protect) async fn add_group_permissions(
     home: &str,
     name: &str,
 ) -> Result<(), ClusterError> {
-    let groups = namespaced
-        .with_namespace(home)
-        .namespaced_api::<GetVpnGroup>();
+    let groups = namespaced.with_namespace(home).namespaced_api::<GetVpnGroup>();
     let needs_patch =
         match groups.get_opt(name).await {
             Err(error) if is_forbidden(&error) => true,

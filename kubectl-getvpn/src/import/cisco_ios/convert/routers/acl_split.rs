@@ -67,9 +67,7 @@ impl PermitAndDenyRules {
             return Self::default();
         }
         split.collect_encryption_exemptions(&rules, device.source, notes);
-        let registrations = key_servers
-            .iter()
-            .flat_map(|it| build_gdoi_bypass_rules(*it));
+        let registrations = key_servers.iter().flat_map(|it| build_gdoi_bypass_rules(*it));
         split.registrations = registrations.filter(|it| split.may_encrypt(it)).collect();
         if !split.registrations.is_empty() {
             let message = format!(
@@ -123,12 +121,7 @@ impl PermitAndDenyRules {
                     "not needed: no later entry permits any of this traffic".to_owned(),
                 ),
             };
-            notes.add(
-                source,
-                deny.line,
-                severity,
-                format!("`{}`: {reason}", deny.text),
-            );
+            notes.add(source, deny.line, severity, format!("`{}`: {reason}", deny.text));
         }
         for deny in &self.exemptions {
             if self.may_encrypt(&deny.mirrored()) {

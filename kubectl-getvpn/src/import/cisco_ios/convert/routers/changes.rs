@@ -42,18 +42,12 @@ impl<'a> RouterGroupConfig<'a> {
         let plan = membership.plan;
         let split = plan.split.as_ref()?;
         let (group, maps) = match &membership.configured {
-            Some((group, maps)) => (
-                GdoiGroupBlock::clone(group),
-                maps.iter().copied().cloned().collect(),
-            ),
+            Some((group, maps)) => {
+                (GdoiGroupBlock::clone(group), maps.iter().copied().cloned().collect())
+            }
             None => build_placeholder_config(plan, split),
         };
-        Some(Self {
-            plan,
-            split,
-            group,
-            maps,
-        })
+        Some(Self { plan, split, group, maps })
     }
 }
 
@@ -108,11 +102,8 @@ pub(super) fn build_router_changes(
         acl_names: device.access_lists.keys().cloned().collect(),
         changes: ConfigChanges::default(),
     };
-    let joined: Vec<RouterGroupConfig<'_>> = found
-        .memberships
-        .iter()
-        .filter_map(RouterGroupConfig::from_membership)
-        .collect();
+    let joined: Vec<RouterGroupConfig<'_>> =
+        found.memberships.iter().filter_map(RouterGroupConfig::from_membership).collect();
     let mut by_map: BTreeMap<(&str, bool), Vec<(&PermitAndDenyRules, &CryptoMap)>> =
         BTreeMap::new();
     for it in &joined {
@@ -182,10 +173,7 @@ impl ChangeBuilder<'_> {
         let name = self.allocate_acl_name("GETVPN-FAIL-CLOSE");
         let mut migrate = wrap_in_submode(&commands::format_acl_header(&name, ipv6), lines);
         migrate.extend(wrap_in_submode(
-            &format!(
-                "crypto map {}{map} gdoi fail-close",
-                address_family_keyword(ipv6)
-            ),
+            &format!("crypto map {}{map} gdoi fail-close", address_family_keyword(ipv6)),
             [format!("match address {name}"), "activate".to_owned()],
         ));
         let comment = if self.has_config {
@@ -206,16 +194,11 @@ impl ChangeBuilder<'_> {
         let ike = &self.device.ike;
         if !ike.policies.iter().any(is_reusable_ike_policy) {
             let free = |number: &u32| ike.policies.iter().all(|it| it.number != *number);
-            let number = (FIRST_ISAKMP_POLICY_NUMBER..)
-                .find(free)
-                .unwrap_or(FIRST_ISAKMP_POLICY_NUMBER);
+            let number =
+                (FIRST_ISAKMP_POLICY_NUMBER..).find(free).unwrap_or(FIRST_ISAKMP_POLICY_NUMBER);
             let policy = format!("crypto isakmp policy {number}");
-            let settings = [
-                "encryption aes 256",
-                "hash sha256",
-                "authentication pre-share",
-                "group 14",
-            ];
+            let settings =
+                ["encryption aes 256", "hash sha256", "authentication pre-share", "group 14"];
             self.changes.add(
                 "Add an ISAKMP policy that the new key servers accept.",
                 wrap_in_submode(&policy, settings.map(str::to_owned)),
@@ -224,14 +207,8 @@ impl ChangeBuilder<'_> {
         }
         // Look up the router's `crypto isakmp identity` setting. If its configuration was not
         // provided, assume that it has the same setting as the old key server.
-        let key_server_device = found
-            .memberships
-            .first()
-            .map(|it| it.plan.first_key_server().0);
-        let identity = found
-            .device
-            .or(key_server_device)
-            .and_then(|it| it.ike.identity.as_ref());
+        let key_server_device = found.memberships.first().map(|it| it.plan.first_key_server().0);
+        let identity = found.device.or(key_server_device).and_then(|it| it.ike.identity.as_ref());
         if let Some(identity) = identity.filter(|it| *it != "address") {
             self.changes.add(
                 "Key servers identify a router by its address. This setting applies to all of the router's ISAKMP peers.",
@@ -248,8 +225,7 @@ impl ChangeBuilder<'_> {
                 let keys =
                     each.map(|it| format!("pre-shared-key address {it} key {PSK_PLACEHOLDER}"));
                 let rollback = vec![format!("no {keyring}")];
-                self.changes
-                    .add(comment, wrap_in_submode(&keyring, keys), rollback);
+                self.changes.add(comment, wrap_in_submode(&keyring, keys), rollback);
             } else {
                 let keys =
                     each.map(|it| format!("crypto isakmp key {PSK_PLACEHOLDER} address {it}"));
@@ -288,8 +264,7 @@ impl ChangeBuilder<'_> {
             "List the unencrypted traffic locally, because GDOI cannot distribute deny entries. If the crypto map already has an access list, put those entries first."
         };
         let rollback = vec![format!("no {list}")];
-        self.changes
-            .add(comment, wrap_in_submode(&list, lines), rollback);
+        self.changes.add(comment, wrap_in_submode(&list, lines), rollback);
         let old = map.list.iter().map(|(_, it)| format!("match address {it}"));
         self.changes.replace_commands(
             "Apply the new access list to the crypto map.",
@@ -317,8 +292,7 @@ impl ChangeBuilder<'_> {
         } else {
             "Switch to the new key servers. They use GDOI and supply the transform, which is AES-GCM (esp-gcm): remove client protocol, client rekey and client transform-sets."
         };
-        self.changes
-            .replace_commands(comment, &joined.group.command, &old, &new);
+        self.changes.replace_commands(comment, &joined.group.command, &old, &new);
         self.changes.groups.push(joined.group.name.clone());
     }
 }

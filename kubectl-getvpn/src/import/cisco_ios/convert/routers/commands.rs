@@ -58,11 +58,7 @@ impl ConfigChanges {
         migrate: Vec<String>,
         rollback: Vec<String>,
     ) {
-        self.all.push(ConfigChange {
-            comment,
-            migrate,
-            rollback,
-        });
+        self.all.push(ConfigChange { comment, migrate, rollback });
     }
 
     /// Records a configuration change that replaces IOS commands. Each command in `old` is removed

@@ -68,10 +68,9 @@ pub(super) fn discover_routers<'a>(
             device: None,
             addresses: address.into_iter().collect(),
             vrfs: BTreeSet::from([None]),
-            memberships: Vec::from_iter(plans.into_iter().map(|plan| RouterGroupMembership {
-                plan,
-                configured: None,
-            })),
+            memberships: Vec::from_iter(
+                plans.into_iter().map(|plan| RouterGroupMembership { plan, configured: None }),
+            ),
         };
     for address in given.routers.iter().filter(|it| taken.insert(**it)) {
         routers.push(without_config(Some(*address), plans.iter().collect()));
@@ -115,16 +114,13 @@ fn router_from_device<'a>(
     let mut vrfs = BTreeSet::new();
     for group in device.groups.iter().filter(|it| it.server.is_none()) {
         let maps = device.crypto_maps.iter();
-        let maps: Vec<&CryptoMap> = maps
-            .filter(|map| map.group.as_ref() == Some(&group.name))
-            .collect();
+        let maps: Vec<&CryptoMap> =
+            maps.filter(|map| map.group.as_ref() == Some(&group.name)).collect();
         let plan = plans.iter().find(|it| Some(it.identity) == group.identity);
         let (Some(plan), false) = (plan, maps.is_empty()) else {
             continue;
         };
-        let sources = maps
-            .iter()
-            .flat_map(|map| source_interfaces(device, group, map));
+        let sources = maps.iter().flat_map(|map| source_interfaces(device, group, map));
         let sources: Vec<&Interface> = sources.collect();
         if sources.is_empty() || sources.iter().any(|it| it.address.is_none()) {
             let message = format!(
@@ -137,10 +133,7 @@ fn router_from_device<'a>(
             addresses.extend(interface.address);
             vrfs.insert(interface.vrf.as_ref().map(|(_, name)| name.as_str()));
         }
-        memberships.push(RouterGroupMembership {
-            plan,
-            configured: Some((group, maps)),
-        });
+        memberships.push(RouterGroupMembership { plan, configured: Some((group, maps)) });
     }
     if memberships.is_empty() {
         return None;

@@ -30,36 +30,22 @@ pub(super) fn build_group(
     let timing =
         timing::convert(device, server, notes).fit_lead_time_to_key_lifetime(device, server, notes);
     add_migration_notes(plan, notes);
-    let gdoi = YamlNode::new_mapping()
-        .with_field("mode", "Allowed")
-        .with_optional_field(
-            "acknowledgements",
-            (!server.standard_acknowledgements).then_some("Disabled"),
-        );
+    let gdoi = YamlNode::new_mapping().with_field("mode", "Allowed").with_optional_field(
+        "acknowledgements",
+        (!server.standard_acknowledgements).then_some("Disabled"),
+    );
     let replicas = i64::try_from(addresses.key_servers.len()).unwrap_or(1);
     let traffic = group::add_traffic_key_lifetimes(
         YamlNode::new_mapping().with_field("prestagedKeys", 0),
         &timing,
     );
     let spec = group::build_base_group_spec(plan, notes)
-        .with_field(
-            "keyServers",
-            YamlNode::new_mapping().with_field("replicas", replicas),
-        )
-        .with_field(
-            "authentication",
-            access_control::build_psk_authentication(&plan.name),
-        )
+        .with_field("keyServers", YamlNode::new_mapping().with_field("replicas", replicas))
+        .with_field("authentication", access_control::build_psk_authentication(&plan.name))
         .with_optional_field("authorization", build_authorization(plan, routers, notes))
-        .with_field(
-            "registration",
-            YamlNode::new_mapping().with_field("gdoi", gdoi),
-        )
+        .with_field("registration", YamlNode::new_mapping().with_field("gdoi", gdoi))
         .with_field("traffic", traffic)
-        .with_field(
-            "rekey",
-            group::build_rekey_field(device, server, &timing, notes),
-        );
+        .with_field("rekey", group::build_rekey_field(device, server, &timing, notes));
     group::build_resource("GetVpnGroup", &plan.name, spec)
 }
 
@@ -113,10 +99,7 @@ fn build_authorization(
     let listed = listed.map(access_control::permitted_sources);
     let within_limit =
         |nets: &[IpNet]| (1..=access_control::MAX_AUTHORIZATION_ENTRIES).contains(&nets.len());
-    if let Some(nets) = listed
-        .as_ref()
-        .filter(|it| by_name.is_none() && within_limit(it))
-    {
+    if let Some(nets) = listed.as_ref().filter(|it| by_name.is_none() && within_limit(it)) {
         return Some(access_control::build_address_authorization(nets));
     }
     let known: Vec<IpNet> = routers
@@ -192,10 +175,7 @@ pub(super) fn build_associations(
             .with_field("transform", transform)
             .with_optional_field("lifetimeSeconds", seconds)
             .with_optional_field("lifetimeKilobytes", kilobytes)
-            .with_field(
-                "antiReplay",
-                YamlNode::new_mapping().with_field("mode", replay),
-            )
+            .with_field("antiReplay", YamlNode::new_mapping().with_field("mode", replay))
             .with_field("rules", rules::build_rule_list("permit", &[rule]));
         let base: String = plan.name.chars().take(40).collect();
         let name = names.allocate(&format!("{base}-sa-{}-{count}", old.number), 63);

@@ -76,9 +76,8 @@ fn build_injected_pods_registered_condition(
     if let Some(condition) = build_unreachable_pods_condition(&unregistered) {
         return condition;
     }
-    let unauthorized = unregistered
-        .iter()
-        .any(|pod| pod.reason.as_deref() == Some(REASON_NOT_AUTHORIZED));
+    let unauthorized =
+        unregistered.iter().any(|pod| pod.reason.as_deref() == Some(REASON_NOT_AUTHORIZED));
     // Jobs and rollouts create pods constantly, and each new pod is unregistered at first. Keep
     // `Registered` true while those pods are starting, so that the condition does not flap.
     let previously_registered = were_all_pods_registered(inputs);
@@ -91,16 +90,8 @@ fn build_injected_pods_registered_condition(
         let message = format!("{} of {} pods are starting", unregistered.len(), pods.len());
         return ConditionUpdate::new(CONDITION_REGISTERED, true, REASON_PODS_STARTING, message);
     }
-    let reason = if unauthorized {
-        "AuthorizationFailed"
-    } else {
-        "SomeUnregistered"
-    };
-    let mut message = format!(
-        "{} of {} pods are not registered",
-        unregistered.len(),
-        pods.len()
-    );
+    let reason = if unauthorized { "AuthorizationFailed" } else { "SomeUnregistered" };
+    let mut message = format!("{} of {} pods are not registered", unregistered.len(), pods.len());
     let exposed = unregistered.iter().filter(|pod| pod.exposed).count();
     if exposed > 0 {
         message += &format!("; protected traffic is sent unencrypted by {exposed} of them");
@@ -116,39 +107,23 @@ fn build_unreachable_pods_condition(pods: &[&PodHealth<'_>]) -> Option<Condition
         None => health.pod.describe(),
     };
     let causes = [
-        (
-            REASON_NODE_NOT_READY,
-            "the node is not ready, so these pods may be down",
-        ),
+        (REASON_NODE_NOT_READY, "the node is not ready, so these pods may be down"),
         (
             REASON_NODE_AGENT_UNAVAILABLE,
             "the node agent is not running, so these pods drop protected traffic",
         ),
-        (
-            REASON_POD_CUT_OFF,
-            "their own routes or firewall cut these pods off from other members",
-        ),
+        (REASON_POD_CUT_OFF, "their own routes or firewall cut these pods off from other members"),
         (
             crds::enrolment::RELEASED_REASON,
             "the sidecars of these pods were released, and encrypt nothing until the pods are recreated",
         ),
     ];
     let found = causes.into_iter().filter_map(|(reason, text)| {
-        let affected = pods
-            .iter()
-            .filter(|it| it.reason.as_deref() == Some(reason));
-        Some((
-            reason,
-            format!("{text}: {}", join_truncated(affected.map(describe))?),
-        ))
+        let affected = pods.iter().filter(|it| it.reason.as_deref() == Some(reason));
+        Some((reason, format!("{text}: {}", join_truncated(affected.map(describe))?)))
     });
     let (reasons, messages): (Vec<_>, Vec<_>) = found.unzip();
-    Some(ConditionUpdate::new(
-        CONDITION_REGISTERED,
-        false,
-        reasons.first()?,
-        messages.join("; "),
-    ))
+    Some(ConditionUpdate::new(CONDITION_REGISTERED, false, reasons.first()?, messages.join("; ")))
 }
 
 pub(crate) fn was_ready(member: &GroupMember) -> bool {
