@@ -36,6 +36,11 @@ jobs:
         command:
           - cargo run --locked --bin getvpn-sim -- --minutes 30
           - cargo run --locked --bin getvpn-cluster-sim -- --minutes 30
+          - cargo run --locked --bin getvpn-cluster-sim -- --minutes 10 --audit
+          - cargo run --locked --bin getvpn-cluster-sim -- --minutes 10 --links
+          - cargo run --locked --bin getvpn-cluster-sim -- --minutes 10 --paths
+          - cargo run --locked --bin getvpn-cluster-sim -- --minutes 10 --policies
+          - cargo run --locked --bin getvpn-cluster-sim -- --minutes 10 --settings
           - cargo xtask fuzz --minutes 30
           # Without `cargo xtask test`, the property tests draw new cases.
           - cargo test --workspace --locked

@@ -4,7 +4,8 @@
 use std::path::Path;
 
 fn main() -> std::io::Result<()> {
-    let (manifests, reference) = (Path::new("crds/generated"), Path::new("docs/reference"));
+    let manifests = Path::new("crds/generated");
+    let reference = Path::new("docs/reference");
     for (name, yaml) in crds::generate() {
         std::fs::write(manifests.join(name), yaml)?;
     }

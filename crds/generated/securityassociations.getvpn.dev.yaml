@@ -452,7 +452,7 @@ spec:
                   - status
                   - type
                   type: object
-                maxItems: 16
+                maxItems: 24
                 type: array
                 x-kubernetes-list-map-keys:
                 - type

@@ -5,7 +5,5 @@
 
 #[cfg(feature = "client")]
 pub mod client;
-pub mod error;
-pub mod path;
-pub mod request;
-pub mod status;
+
+pub use crds_base::admin::{error, path, request, status};

@@ -8,6 +8,7 @@
 //! Only the operator's leader replica serves the feed, so all subscribers see a group's changes in
 //! the same order. A node agent subscribes once and relays the stream to the members on its node.
 
+mod peer_lists;
 mod publisher;
 mod report;
 mod state;
@@ -24,9 +25,11 @@ use crate::node_member::PodName;
 use crate::pair_keys::PublicKey;
 
 pub use crate::enrolment::{SubscribedGroup, SubscriptionSettings};
+pub use peer_lists::{ListedPeer, PeerListId, PeerListReaders, PeerLists};
 pub use publisher::Publisher;
 pub use report::{
-    DroppedFlow, ExposureReason, Flow, FlowDirection, LinkReport, MigrationProblem, TrafficReport,
+    DroppedFlow, ExposureReason, Flow, FlowDirection, LinkReport, MigrationProblem, PathReport,
+    TrafficReport,
 };
 pub use state::{
     Endpoint, FeedState, Frontend, LinkState, MigrationStep, PortMap, PortMapping, TopologyHints,
@@ -121,6 +124,17 @@ impl Response {
         }
         self
     }
+
+    /// Adds the peer lists of `known` to a snapshot, which has none. They stay in use until their
+    /// replacements have arrived.
+    #[must_use]
+    pub fn with_known_peer_lists(mut self, known: Option<&FeedState>) -> Self {
+        if let (Self::Snapshot(state), Some(known)) = (&mut self, known) {
+            state.peer_lists.clone_from(&known.peer_lists);
+            state.peer_list_readers.clone_from(&known.peer_list_readers);
+        }
+        self
+    }
 }
 
 /// A message from a subscriber.
@@ -166,6 +180,9 @@ pub struct ConfigurationWatch {
     pub supports_pair_keys: bool,
     /// As [`crate::link::SUPPORTS_LINKS`].
     pub supports_links: bool,
+    /// Whether the member accepts NetworkPolicies that name [`PeerLists`]. No other request has this
+    /// flag, because only the publisher of the stream is known to serve the lists.
+    pub supports_peer_lists: bool,
 }
 
 /// A request to subscribe a pod to its group's updates.

@@ -49,15 +49,14 @@
 // function body.
 #![allow(unreachable_pub)]
 
-#[macro_use]
-mod constructors;
+#[macro_use(constructors)]
+extern crate crds_base;
 
 pub mod admin;
 pub mod announcements;
 pub mod enrolment;
 pub mod feed;
 pub mod host;
-pub mod identity;
 pub mod key_server_config;
 pub mod link;
 pub mod member_config;
@@ -65,7 +64,6 @@ pub mod member_report;
 pub mod node_member;
 pub mod pair_keys;
 pub mod pod;
-pub mod policy;
 pub mod services;
 pub mod signer;
 pub mod text;
@@ -85,6 +83,8 @@ mod reference;
 #[cfg(feature = "resources")]
 pub mod v1alpha1;
 
+#[doc(inline)]
+pub use crds_base::{identity, policy};
 #[cfg(feature = "resources")]
 pub use generate::{generate, manifest};
 #[cfg(feature = "resources")]

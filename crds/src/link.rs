@@ -41,6 +41,6 @@ constructors! {
 
 /// Returns two networks, one of each list, that have an address in common.
 pub fn find_overlap(first: &[IpNet], second: &[IpNet]) -> Option<(IpNet, IpNet)> {
-    let mut pairs = (first.iter()).flat_map(|one| second.iter().map(move |other| (*one, *other)));
+    let mut pairs = first.iter().flat_map(|one| second.iter().map(move |other| (*one, *other)));
     pairs.find(|(one, other)| one.contains(other) || other.contains(one))
 }

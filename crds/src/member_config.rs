@@ -277,6 +277,10 @@ pub struct GroupConfig {
     /// these addresses. If absent, native multicast is used.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub multicast_receivers: Option<Vec<IpAddr>>,
+    /// Whether the group's roster takes the place of `multicastReceivers`. The operator sets this
+    /// for pods.
+    #[serde(default, skip_serializing_if = "is_default")]
+    pub replicates_to_roster: bool,
     /// Addresses of all key servers of the group. The member uses source-specific multicast and
     /// accepts multicast rekeys only from these addresses. An empty list allows any source.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
@@ -371,7 +375,8 @@ constructors! {
     IdentityConfig(kind: IdentityKind, value: impl Into<String>) {}
     GroupConfig(group_id: u32, authentication: AuthenticationConfig) {
         protocol, group_address, key_servers, key_server_names, identity, key_server_identities,
-        proposals, nat_traversal, bypass, direction, multicast_receivers, rekey_sources, scope,
+        proposals, nat_traversal, bypass, direction, multicast_receivers, replicates_to_roster,
+        rekey_sources, scope,
     }
     AuthenticationConfig() { pre_shared_key_file, certificate }
 }

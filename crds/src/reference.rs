@@ -24,7 +24,8 @@ pub fn reference_markdown() -> String {
 }
 
 fn write_kind_section(page: &mut String, kind: Kind) {
-    let (manifest, schema) = (crate::manifest(kind), kind.schema());
+    let manifest = crate::manifest(kind);
+    let schema = kind.schema();
     let names = &manifest["spec"]["names"];
     page.push_str(&format!(
         "\n## {kind}\n\nShort name `{}`, category `{}`.\n{}\n",
@@ -52,7 +53,8 @@ fn write_field_rows(page: &mut String, node: &Value, path: &str) {
             }
             _ => String::new(),
         };
-        let (field_type, meaning) = (describe_type(child), escaped_description(child));
+        let field_type = describe_type(child);
+        let meaning = escaped_description(child);
         page.push_str(&format!("| `{path}` | {field_type} | {default} | {meaning} |\n"));
         write_field_rows(page, child, &path);
         if let Some(items) = child.get("items") {
@@ -107,7 +109,8 @@ fn write_cel_rules(page: &mut String, node: &Value, path: &str) {
     let validations = node["x-kubernetes-validations"].as_array();
     for rule in validations.into_iter().flatten() {
         let field = format!("{path}{}", str_or_empty(&rule["fieldPath"]));
-        let (field, message) = (field.trim_start_matches('.'), str_or_empty(&rule["message"]));
+        let field = field.trim_start_matches('.');
+        let message = str_or_empty(&rule["message"]);
         page.push_str(&format!("- `{field}`: {message}.\n"));
     }
     for (name, child) in schema_properties(node) {

@@ -32,7 +32,7 @@ pub fn to_single_line(text: &str) -> String {
 /// list with "and N more errors".
 pub fn join_errors(errors: &[impl Display], separator: &str) -> String {
     let listed = errors.iter().take(MAX_LISTED_ERRORS);
-    let mut lines = Vec::from_iter(listed.map(|error| to_single_line(&error.to_string())));
+    let mut lines: Vec<_> = listed.map(|error| to_single_line(&error.to_string())).collect();
     if errors.len() > MAX_LISTED_ERRORS {
         lines.push(format!("and {} more errors", errors.len() - MAX_LISTED_ERRORS));
     }
@@ -53,7 +53,7 @@ mod tests {
     #[test]
     fn long_error_list_is_truncated() {
         assert_eq!(join_errors(&[1, 2], "; "), "1; 2");
-        let text = join_errors(&Vec::from_iter(1..=5_000), "; ");
+        let text = join_errors(&(1..=5_000).collect::<Vec<_>>(), "; ");
         assert!(text.ends_with("; 100; and 4900 more errors"), "{text}");
     }
 }

@@ -46,7 +46,8 @@ impl GdoiPeer {
         group: u32,
         key: &str,
     ) -> Result<Self> {
-        let (local, group) = (local.to_string(), group.to_string());
+        let local = local.to_string();
+        let group = group.to_string();
         Self::start(namespace, "peer.py", &["member", &local, server, &group, key])
     }
 
@@ -67,7 +68,8 @@ impl GdoiPeer {
 
     /// Returns the member's traffic key with this SPI.
     pub fn key(&self, spi: u32) -> Option<Vec<u8>> {
-        let (log, prefix) = (self.log(), format!("TEK {spi:08x} "));
+        let log = self.log();
+        let prefix = format!("TEK {spi:08x} ");
         hex::decode(log.lines().find_map(|line| line.strip_prefix(&prefix))?).ok()
     }
 

@@ -39,9 +39,10 @@ pub fn section(page: &str, first: &str, next: &str, language: &str) -> String {
         page.find(&format!("# {heading}\n")).unwrap_or_else(|| panic!("no heading `{heading}`"))
     };
     let end = if next.is_empty() { page.len() } else { find(next) };
-    let code = String::from_iter(
-        code_blocks(&page[find(first)..end], language).into_iter().map(|(_, block)| block),
-    );
+    let code: String = code_blocks(&page[find(first)..end], language)
+        .into_iter()
+        .map(|(_, block)| block)
+        .collect();
     assert!(!code.is_empty(), "`{first}` has no {language} block");
     code
 }

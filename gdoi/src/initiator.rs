@@ -248,8 +248,7 @@ impl Initiator {
             Some(InformationalMessage::DpdRequest(response)) => self.queue_datagram(response),
             Some(InformationalMessage::Notify(notify_type))
                 if notify_type < MIN_STATUS_NOTIFY_TYPE
-                    && (sa.pull.as_ref())
-                        .is_some_and(|it| it.state != PullState::PolicyReceived) =>
+                    && sa.pull.as_ref().is_some_and(|it| it.state != PullState::PolicyReceived) =>
             {
                 sa.pull = None;
                 self.outstanding = None;

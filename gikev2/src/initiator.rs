@@ -265,7 +265,8 @@ impl Initiator {
     }
 
     fn queue_datagrams(&mut self, messages: Vec<Vec<u8>>) {
-        let (local, remote) = (self.local, self.remote);
+        let local = self.local;
+        let remote = self.remote;
         for message in messages {
             let payload = add_non_esp_marker(local, remote, message);
             self.transmits.push_back(Transmit { local, remote, payload });
@@ -296,7 +297,8 @@ impl Initiator {
         exchange: ExchangeType,
         payloads: &[Payload],
     ) -> Result<(), InitiatorError> {
-        let (schedule, fragmentation) = (&mut sa.schedule, sa.peer.fragmentation);
+        let schedule = &mut sa.schedule;
+        let fragmentation = sa.peer.fragmentation;
         let encode_error = |_| InitiatorError::Configuration("failed to encode the IKE request");
         let message_id = self
             .request_ids

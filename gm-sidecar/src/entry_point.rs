@@ -13,6 +13,7 @@ use std::process::ExitCode;
 use std::time::Duration;
 
 use clap::Parser;
+use gm_firewall::Rules;
 use gm_sidecar_agent::{
     agent, confinement, plugin, readiness, run_in_pod, wait_for_member, worker,
 };
@@ -23,7 +24,6 @@ use gm_sidecar_member::host_warnings::check_route_dependency;
 use gm_sidecar_member::kernel::KernelError;
 use gm_sidecar_member::kernel::netfilter::nft::FirewallError;
 use gm_sidecar_member::kernel::network::{NetworkError, list_other_tunnels};
-use gm_sidecar_member::kernel::nftables::Rules;
 use gm_sidecar_member::metrics::LatestReport;
 use gm_sidecar_member::pod::{self, PodEnvironment, PodError, heartbeat, probe, release};
 use gm_sidecar_member::requirements::{self, Missing, Role};
@@ -55,7 +55,8 @@ impl ExitError {
 fn run_probe(arguments: ProbeArguments) -> Result<(), ExitError> {
     let socket = match arguments.config {
         Some(path) => Config::load(&path).map_err(ExitError::usage_error)?.control_socket(),
-        None => (host::control_socket().filter(|_| arguments.socket == default_socket()))
+        None => host::control_socket()
+            .filter(|_| arguments.socket == default_socket())
             .unwrap_or(arguments.socket),
     };
     probe::run(arguments.probe, &socket).map_err(ExitError::runtime_error)

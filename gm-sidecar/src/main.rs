@@ -6,6 +6,7 @@
 static ALLOCATOR: runtime::memory::ZeroizingAllocator = runtime::memory::ZeroizingAllocator;
 
 fn main() -> std::process::ExitCode {
+    runtime::memory::prefer_small_heap();
     runtime::set_version!();
     gm_sidecar::entry_point::main()
 }

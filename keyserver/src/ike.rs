@@ -228,7 +228,8 @@ struct PskTable {
 
 impl PskTable {
     fn load(path: &Path) -> Result<Self, IkeError> {
-        let (mut keys, mut shared) = (BTreeMap::new(), BTreeMap::new());
+        let mut keys = BTreeMap::new();
+        let mut shared = BTreeMap::new();
         for entry in config::load_pre_shared_keys(path)? {
             let key = Secret::from_slice(&entry.key);
             let is_pattern =
@@ -334,7 +335,8 @@ mod tests {
             trust_file: path("ca.crt"),
         };
         let key = || rcgen::KeyPair::generate().expect("a key pair");
-        let (own, other) = (key(), key());
+        let own = key();
+        let other = key();
         let mut ca = rcgen::CertificateParams::new(Vec::new()).expect("parameters");
         ca.is_ca = rcgen::IsCa::Ca(rcgen::BasicConstraints::Unconstrained);
         let certificate = ca.self_signed(&own).expect("a certificate").pem();

@@ -125,7 +125,8 @@ pub async fn run(path: &Path) -> Result<StopReason, ProcessError> {
         let listener = tokio::net::TcpListener::bind(endpoint.listen)
             .await
             .map_err(|error| ProcessError::Metrics(format!("{}: {error}", endpoint.listen)))?;
-        let (health, shutdown) = (health.clone(), shutdown.clone());
+        let health = health.clone();
+        let shutdown = shutdown.clone();
         let serving = runtime::observability::serve(listener, health, registry, shutdown);
         tasks.spawn(serving);
     }
@@ -178,7 +179,8 @@ pub async fn run(path: &Path) -> Result<StopReason, ProcessError> {
         shutdown.clone(),
     ));
     let RaftHandle { role, wait_reason: waiting, .. } = &consensus.handle;
-    let (role, waiting) = (role.clone(), waiting.subscribe());
+    let role = role.clone();
+    let waiting = waiting.subscribe();
     tasks.spawn(readiness::update_readiness_on_role_change(health.clone(), role, waiting));
     // The file watchers never finish. Keep them out of the task set that shutdown waits for.
     let mut watchers = JoinSet::new();

@@ -176,13 +176,14 @@ impl StableEncoding for SnapshotMeta {
 
     fn to_record(&self) -> Self::Record {
         let stored = &self.last_membership;
-        let (since, membership) = (stored.log_id().to_record(), stored.membership().to_record());
+        let since = stored.log_id().to_record();
+        let membership = stored.membership().to_record();
         (self.last_log_id.to_record(), since, membership)
     }
 
     fn from_record((last, since, membership): Self::Record) -> Result<Self, RecordDecodeError> {
-        let (since, membership) =
-            (StableEncoding::from_record(since)?, StableEncoding::from_record(membership)?);
+        let since = StableEncoding::from_record(since)?;
+        let membership = StableEncoding::from_record(membership)?;
         Ok(Self {
             last_log_id: StableEncoding::from_record(last)?,
             last_membership: StoredMembership::new(since, membership),
@@ -200,7 +201,8 @@ impl StableEncoding for AppendEntriesRequest<Types> {
 
     fn to_record(&self) -> Self::Record {
         let entries = self.entries.iter().map(Entry::to_record).collect();
-        let (previous, committed) = (self.prev_log_id.to_record(), self.leader_commit.to_record());
+        let previous = self.prev_log_id.to_record();
+        let committed = self.leader_commit.to_record();
         (self.vote.to_record(), previous, entries, committed)
     }
 

@@ -239,7 +239,8 @@ impl Runner {
             }
             Role::Replica { primary: None } | Role::Joining => server::Role::NoQuorum,
         };
-        let (primary, quorum) = (role == server::Role::Primary, role != server::Role::NoQuorum);
+        let primary = role == server::Role::Primary;
+        let quorum = role != server::Role::NoQuorum;
         self.metrics.primary.set(primary.into());
         self.metrics.quorum.set(quorum.into());
         self.core.handle_role_update(runtime::clock::now(), role, verdict, &mut entropy::fill);
@@ -315,7 +316,8 @@ impl Runner {
     }
 
     fn spawn_raft_proposal(&self, handle: &RaftHandle, proposal: server::Proposal) {
-        let (failed, handle) = (self.failed_proposals.sender.clone(), handle.clone());
+        let failed = self.failed_proposals.sender.clone();
+        let handle = handle.clone();
         let key = proposal.key;
         let bytes = match proposal.command.encode() {
             Ok(bytes) => CommandBytes::new(bytes),

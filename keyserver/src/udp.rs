@@ -133,7 +133,8 @@ impl Sockets {
         let Err(error) = self.try_send(transmit, multicast) else {
             return;
         };
-        let (local, remote) = (transmit.local, transmit.remote);
+        let local = transmit.local;
+        let remote = transmit.remote;
         match self.send_failure_log_limiter.try_acquire(runtime::clock::now()) {
             Some(left_out) => log_event!(&messages::SEND_FAILED, %local, %remote, %error, left_out),
             None => messages::SEND_FAILED.count(),
@@ -295,7 +296,8 @@ mod tests {
         let any = IpAddr::V4(Ipv4Addr::UNSPECIFIED);
         let mut all = Sockets::bind(&[any], other_port, other_nat_traversal_port).expect("bound");
         let (address, _) = all.sockets.first().expect("an address of this host");
-        let (ip, port) = (address.ip(), address.port());
+        let ip = address.ip();
+        let port = address.port();
         let _client = send_request(ip, port).await;
         assert_eq!(all.receive().await.local.ip(), ip);
     }

@@ -42,7 +42,8 @@ impl DiskSpace {
 impl fmt::Display for DiskSpace {
     fn fmt(&self, formatter: &mut fmt::Formatter<'_>) -> fmt::Result {
         let mebibytes = |bytes: u64| bytes as f64 / f64::from(1 << 20);
-        let (free, size) = (mebibytes(self.free), mebibytes(self.size));
+        let free = mebibytes(self.free);
+        let size = mebibytes(self.size);
         write!(formatter, "{free:.1} MiB of {size:.1} MiB are free")?;
         if self.is_nearly_full() {
             write!(
@@ -81,8 +82,8 @@ mod tests {
     fn missing_directory_uses_volume_of_nearest_ancestor() {
         let directory = tempfile::tempdir().expect("a directory");
         let later = directory.path().join("state").join("ks-0");
-        let (here, there) =
-            (DiskSpace::for_directory(directory.path()), DiskSpace::for_directory(&later));
+        let here = DiskSpace::for_directory(directory.path());
+        let there = DiskSpace::for_directory(&later);
         let size = |space: io::Result<DiskSpace>| space.expect("statvfs succeeds").size;
         assert_eq!(size(here), size(there));
     }

@@ -11,8 +11,9 @@ use std::fmt;
 
 use crds::policy::{Action, Direction, GroupPolicy, Rule};
 use crds::v1alpha1::{Flow, GroupMember, MemberDirection};
+use operator_core::member_status::policy_coverage::bypass_flow_to_deny_rules;
 use operator_core::pods::bypass_pods::to_wildcard_flow;
-use operator_core::resources::group_member::policy_coverage::bypass_flow_to_deny_rules;
+use operator_core::resources::rule_expansion::{reverse_rule, rule_covers};
 use operator_core::traffic::explain::{PolicyMatch, rules_in_order};
 use serde::Serialize;
 
@@ -199,7 +200,7 @@ fn describe_packet_verdict(
             }
         }
     }
-    output + &describe_no_match(policies, query)
+    output + &describe_no_match(policies, members, query)
 }
 
 /// A rule with pair keys wins over any other rule that encrypts.
@@ -209,9 +210,8 @@ fn describe_pair_keys(
     query: &PacketQuery,
 ) -> &'static str {
     let associations = policies.iter().flat_map(|it| it.pair_associations());
-    let rules = Vec::from_iter(
-        associations.flat_map(|it| &it.rules).filter(|it| it.action == Action::Permit),
-    );
+    let rules: Vec<_> =
+        associations.flat_map(|it| &it.rules).filter(|it| it.action == Action::Permit).collect();
     if rules.iter().any(|it| std::ptr::eq(*it, matched)) {
         " with pair keys"
     } else if matched.action == Action::Permit
@@ -238,32 +238,66 @@ fn describe_plaintext_exception(
     if rule.action == Action::Deny {
         return String::new();
     }
-    match member.map_or(MemberDirection::Inherit, |member| member.spec.direction) {
-        MemberDirection::Inherit if policy.direction == Direction::ReceiveOnly => {
-            ", but the group has `direction: ReceiveOnly`: it is sent unencrypted, and accepted either way".to_owned()
-        }
-        MemberDirection::InboundOnly => {
-            ", but the member has `direction: InboundOnly`: it is sent unencrypted".to_owned()
-        }
-        _ if query.may_be_registration_or_rekey(REGISTRATION_PORTS) => {
+    let exception = match describe_direction(policy, member) {
+        Some(direction) => direction,
+        None if query.may_be_registration_or_rekey(REGISTRATION_PORTS) => {
             ", unless it is a registration or a rekey: those go unencrypted between members and key servers, regardless of the rules"
-                .to_owned()
         }
-        _ => String::new(),
+        None => "",
+    };
+    exception.to_owned()
+}
+
+/// Returns `None` unless a `direction` keeps the member from encrypting what it sends.
+fn describe_direction(policy: &GroupPolicy, member: Option<&GroupMember>) -> Option<&'static str> {
+    match member.map_or(MemberDirection::Inherit, |member| member.spec.direction) {
+        MemberDirection::Inherit if policy.direction == Direction::ReceiveOnly => Some(
+            ", but the group has `direction: ReceiveOnly`: it is sent unencrypted, and accepted either way",
+        ),
+        MemberDirection::InboundOnly => {
+            Some(", but the member has `direction: InboundOnly`: it is sent unencrypted")
+        }
+        _ => None,
     }
 }
 
-/// Explains that no rule matches a packet. Mentions a permit rule for the reverse direction, if
-/// there is one.
-fn describe_no_match(policies: &[&GroupPolicy], query: &PacketQuery) -> String {
-    let reverse = query.reverse();
-    let mut all = policies.iter().flat_map(|policy| rules_in_order(policy));
-    match all.find(|(_, rule)| reverse.match_rule(rule) == RuleMatch::Yes) {
-        Some((association, rule)) if rule.action == Action::Permit => {
-            PolicyMatch::MissingMirror { association, rule }.to_string()
+/// Explains what happens to a packet that no rule matches. Members apply the rules to the reverse
+/// direction too, and drop the packet if they would encrypt its response.
+fn describe_no_match(
+    policies: &[&GroupPolicy],
+    members: &[&GroupMember],
+    query: &PacketQuery,
+) -> String {
+    let mut output = String::new();
+    // The conditions of Deny rules matter only if a later rule drops the packet.
+    let mut exceptions = String::new();
+    let unencrypted = PolicyMatch::NoRule.to_string();
+    let all_rules = || policies.iter().flat_map(|policy| policy.rules());
+    for policy in policies {
+        let member = members.iter().find(|member| member.spec.group_ref.name == policy.name);
+        let encrypts = describe_direction(policy, member.copied()).is_none();
+        for (association, rule) in rules_in_order(policy) {
+            let reverse = reverse_rule(rule);
+            if all_rules().any(|other| rule_covers(other, &reverse)) {
+                continue;
+            }
+            let drops = encrypts && rule.action == Action::Permit;
+            let dropped = PolicyMatch::MissingMirror { association, rule }.to_string();
+            match query.match_rule(&reverse) {
+                RuleMatch::No => {}
+                RuleMatch::Yes if drops => return output + &exceptions + &dropped,
+                RuleMatch::Yes => return output + &unencrypted,
+                RuleMatch::Conditional(condition) if drops => {
+                    output += &std::mem::take(&mut exceptions);
+                    output += &format!("if {condition}, {dropped}; otherwise ");
+                }
+                RuleMatch::Conditional(condition) => {
+                    exceptions += &format_conditional_outcome(&condition, &unencrypted);
+                }
+            }
         }
-        _ => PolicyMatch::NoRule.to_string(),
     }
+    output + &unencrypted
 }
 
 #[cfg(test)]

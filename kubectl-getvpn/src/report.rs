@@ -9,7 +9,8 @@ pub(crate) mod traffic;
 
 use askama::Template;
 use crds::feed::Treatment;
-use crds::v1alpha1::{GroupMember, Relation};
+use crds::v1alpha1::{GetVpnGroup, GroupMember, Relation};
+use operator_core::health::Subject;
 use serde_json::{Value, json};
 
 use crate::cluster::connection::Connection;
@@ -79,11 +80,13 @@ impl Section {
 
     fn to_json(&self) -> Value {
         let object = |row: &Value| {
-            Value::from_iter(
-                self.columns.iter().enumerate().map(|(index, key)| (*key, row[index].clone())),
-            )
+            self.columns
+                .iter()
+                .enumerate()
+                .map(|(index, key)| (*key, row[index].clone()))
+                .collect::<Value>()
         };
-        json!({ "items": Value::from_iter(self.rows.iter().map(object)), "errors": self.errors })
+        json!({ "items": self.rows.iter().map(object).collect::<Value>(), "errors": self.errors })
     }
 }
 
@@ -97,7 +100,7 @@ struct Page<'a> {
 }
 
 /// Returns the current time in Unix seconds.
-fn now() -> i64 {
+pub(crate) fn now() -> i64 {
     runtime::clock::since_epoch().as_secs().cast_signed()
 }
 
@@ -123,21 +126,42 @@ pub(crate) async fn list_members(
     }
 }
 
+/// Returns the traffic of `members`, with a verdict that covers the namespaces in the connection's
+/// scope that have lost their GroupMember. A user who may not list the groups cannot know of those.
+pub(crate) async fn fetch_traffic(
+    connection: &Connection,
+    members: &[GroupMember],
+) -> Result<Traffic, ClusterError> {
+    let everywhere = connection.with_all_namespaces();
+    let groups: Vec<GetVpnGroup> = match everywhere.list(None, "list GetVpnGroups").await {
+        Err(error) if error.is_forbidden() => Vec::new(),
+        groups => groups?,
+    };
+    let own = format!("Namespace/{}", connection.namespace);
+    let problems = groups.iter().flat_map(|group| Subject::from(group).stored_problems());
+    let mut traffic = Traffic::new(members);
+    traffic.judgement.add_lost_namespaces(
+        problems.filter(|problem| connection.all_namespaces || problem.object == own),
+    );
+    Ok(traffic)
+}
+
 impl Report {
     pub(crate) async fn fetch(
         connection: &Connection,
         members: &[GroupMember],
+        traffic: Traffic,
         history: Option<History>,
     ) -> Self {
-        let traffic = Traffic::new(members);
         // The URL may contain a password.
         let server = connection.server.rsplit('@').next().unwrap_or_default();
         Self {
-            scope: match connection.all_namespaces {
-                true => "all namespaces".to_owned(),
-                false => format!("namespace {}", connection.namespace),
+            scope: if connection.all_namespaces {
+                "all namespaces".to_owned()
+            } else {
+                format!("namespace {}", connection.namespace)
             },
-            cluster: (connection.cluster_name.as_deref().unwrap_or(server)).to_owned(),
+            cluster: connection.cluster_name.as_deref().unwrap_or(server).to_owned(),
             server: server.to_owned(),
             generated: format_time(now()),
             inventory: inventory::fetch(connection, members).await,
@@ -155,8 +179,8 @@ impl Report {
             ("generatedTime", &self.generated),
         ]
         .map(|(key, text)| (key, json!(text)));
-        let sections = (self.inventory.iter()).map(|section| (section.key, section.to_json()));
-        let history = (self.history.iter()).map(|history| ("history", history.to_json()));
+        let sections = self.inventory.iter().map(|section| (section.key, section.to_json()));
+        let history = self.history.iter().map(|history| ("history", history.to_json()));
         for (key, value) in header.into_iter().chain(sections).chain(history) {
             object[key] = value;
         }
@@ -165,9 +189,13 @@ impl Report {
 
     pub(crate) fn to_html(&self) -> String {
         let edges = |key, title, note, is_listed: fn(&&Conversation) -> bool| Section {
-            rows: Vec::from_iter(
-                (self.traffic.edges.iter().filter(is_listed)).map(|edge| json!(edge.cells())),
-            ),
+            rows: self
+                .traffic
+                .edges
+                .iter()
+                .filter(is_listed)
+                .map(|edge| json!(edge.cells()))
+                .collect::<Vec<_>>(),
             ..Section::new(key, title, &Conversation::COLUMNS, note)
         };
         let encrypted = edges(
@@ -202,14 +230,14 @@ impl Report {
             },
         );
         let history = self.history.iter().flat_map(build_history_sections);
-        let history = Vec::from_iter(history);
+        let history: Vec<_> = history.collect();
         let (overview, details) = figure::draw_all(&self.traffic);
         let sections = [&encrypted, &in_scope].into_iter().chain(&history);
         Page {
             report: self,
             overview,
             details,
-            sections: Vec::from_iter(sections.chain([&border, &others]).chain(&self.inventory)),
+            sections: sections.chain([&border, &others]).chain(&self.inventory).collect::<Vec<_>>(),
         }
         .to_string()
     }

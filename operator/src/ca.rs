@@ -254,7 +254,8 @@ impl CaStore {
         };
         let namespace = group.namespace().unwrap_or_default();
         let issuers = self.ike_issuers(&namespace, &name).await?;
-        let (ca, now) = (issuers.for_members(), self.now());
+        let ca = issuers.for_members();
+        let now = self.now();
         let seconds = u64::try_from(source.duration_seconds)
             .unwrap_or(MAX_MEMBER_CERTIFICATE_LIFETIME_SECONDS)
             .min(MAX_MEMBER_CERTIFICATE_LIFETIME_SECONDS);

@@ -161,9 +161,10 @@ pub struct Arguments {
 impl Arguments {
     /// Returns `Never` for a name that leads to Docker Hub's account `getvpn`, which is not ours.
     pub fn pull_policy(&self, image: &str) -> String {
-        match image.starts_with("getvpn/") && !image.contains('@') {
-            true => "Never".to_owned(),
-            false => self.image_pull_policy.clone(),
+        if image.starts_with("getvpn/") && !image.contains('@') {
+            "Never".to_owned()
+        } else {
+            self.image_pull_policy.clone()
         }
     }
 

@@ -17,6 +17,7 @@ use std::time::Duration;
 use futures::{FutureExt as _, StreamExt as _};
 use kube::runtime::controller::{Action, Config, applier};
 use kube::runtime::reflector::{ObjectRef, Store};
+use operator_core::cluster::group::POLL_INTERVAL;
 use runtime::shutdown::Shutdown;
 use tokio::task::JoinSet;
 use tokio::time::timeout;
@@ -82,7 +83,8 @@ pub fn start_controllers(
     // A status from a lagging cache would undo what the last leader wrote. The timeout keeps a
     // namespace that cannot be listed from stopping all others.
     let caught_up = timeout(MAX_CATCH_UP_TIME, caught_up).map(drop).shared();
-    let (mut tasks, mut triggers) = (JoinSet::new(), JoinSet::new());
+    let mut tasks = JoinSet::new();
+    let mut triggers = JoinSet::new();
     let queues = Arc::new(WorkQueues::default());
     let mut state = ControllerState::new(context.clone(), queues.clone());
     state.admission = context.arguments.key_server_restrictions(serving.is_restricted);
@@ -243,7 +245,7 @@ async fn run_controller<K: StaticResource, F>(
 /// normal polling interval.
 fn requeue_delay(error: &Error, backoff: Duration) -> Duration {
     match error {
-        Error::Stalled(_) => backoff.min(with_jitter(group::POLL_INTERVAL)),
+        Error::Stalled(_) => backoff.min(with_jitter(POLL_INTERVAL)),
         _ => backoff,
     }
 }
@@ -263,7 +265,7 @@ mod tests {
     fn stalled_group_is_requeued_at_normal_interval() {
         let long = Duration::from_secs(120);
         let stalled = Error::Stalled("a volume cannot grow".to_owned());
-        assert!(requeue_delay(&stalled, long) <= group::POLL_INTERVAL * 11 / 10);
+        assert!(requeue_delay(&stalled, long) <= POLL_INTERVAL * 11 / 10);
         assert_eq!(requeue_delay(&stalled, Duration::ZERO), Duration::ZERO);
         let retried = Error::Transient("a key server does not answer".to_owned());
         assert_eq!(requeue_delay(&retried, long), long);

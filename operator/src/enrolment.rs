@@ -205,7 +205,8 @@ async fn sign_requests(
     name: &str,
     namespace: &str,
 ) -> Result<EnrolResponse, EnrolmentError> {
-    let (context, identity) = (&enrolment.context, pod::identity(name, namespace));
+    let context = &enrolment.context;
+    let identity = pod::identity(name, namespace);
     let mut certificates = Vec::new();
     let mut renew_after_seconds = DEFAULT_RENEWAL_INTERVAL.as_secs();
     for group in &pod_member.certificate_groups {
@@ -225,7 +226,8 @@ async fn sign_requests(
             let Some(servers) = &link.key_servers else {
                 continue;
             };
-            let chain = (context.ca_store)
+            let chain = context
+                .ca_store
                 .issue_link_certificate(
                     group,
                     &link.site.name,
@@ -291,7 +293,7 @@ async fn watch_config(
     member_config::record_report(&enrolment.context, &caller.key, &report, ReportSource::LongPoll);
     let next = member_config::next_for_pod(&enrolment, caller, &request.revision, &report);
     match timeout(wait, next).await {
-        Ok(response) => Ok(Json(response?).into_response()),
+        Ok(response) => Ok(Json(response?.0).into_response()),
         Err(_) => Ok(StatusCode::NO_CONTENT.into_response()),
     }
 }

@@ -10,6 +10,7 @@ use kube::Api;
 use kube::api::ListParams;
 use operator_core::cluster::feeds::{Feeds, Output};
 use operator_core::feed::Subscriber;
+use operator_core::pods::network_policies::{MAX_RESOLVED_COMBINATIONS, is_getvpn_policy};
 use operator_core::pods::services::describe_budget;
 use runtime::{json_lines, lock};
 use tokio::sync::mpsc;
@@ -170,6 +171,19 @@ impl FeedServer {
                         .await;
                 });
             }
+            Output::TooManyPeers(namespace) => {
+                let policy = index.read(|view| {
+                    let mut policies = view.network_policies(&namespace).into_iter();
+                    policies.find(|policy| !is_getvpn_policy(policy)).cloned()
+                })?;
+                let note = format!(
+                    "the NetworkPolicies of namespace `{namespace}` select more than {MAX_RESOLVED_COMBINATIONS} peers altogether; the rules that select most allow no encrypted connection until there are fewer, or they use equal selectors"
+                );
+                let events = context.events.clone();
+                tokio::spawn(async move {
+                    events.log_and_publish(&policy, &BUDGET_EXCEEDED, "Publish", &note).await;
+                });
+            }
         }
         None
     }
@@ -182,7 +196,8 @@ async fn refresh_service_cidrs(context: &Context) {
     if !context.arguments.watch_namespaces.is_empty() {
         return;
     }
-    let (api, all) = (Api::<ServiceCIDR>::all(context.client.clone()), ListParams::default());
+    let api = Api::<ServiceCIDR>::all(context.client.clone());
+    let all = ListParams::default();
     match tokio::time::timeout(Duration::from_secs(1), api.list(&all)).await {
         Ok(Ok(list)) => {
             let networks = list.into_iter().filter_map(|it| it.spec?.cidrs).flatten();

@@ -74,9 +74,10 @@ pub(crate) async fn bind(
     host: &HostName,
     hash: &str,
 ) -> kube::Result<Option<String>> {
-    match create_secret(context, host::secret_name(host), hash).await? {
-        true => Ok(Some(hash.to_owned())),
-        false => read_binding(context, host).await,
+    if create_secret(context, host::secret_name(host), hash).await? {
+        Ok(Some(hash.to_owned()))
+    } else {
+        read_binding(context, host).await
     }
 }
 
@@ -88,7 +89,8 @@ pub(crate) async fn rebind(
     old: &str,
     new: &str,
 ) -> kube::Result<Option<String>> {
-    let (name, interim) = (host::secret_name(host), interim_secret_name(host));
+    let name = host::secret_name(host);
+    let interim = interim_secret_name(host);
     let current = secrets(context).get_opt(&name).await?;
     if let Some(current) = current.filter(|secret| read_hash(secret) == old) {
         delete_secret(context, &interim, None).await?;
@@ -109,7 +111,8 @@ pub(crate) async fn add_finalizer(
     member: &GroupMember,
     host: &HostName,
 ) -> kube::Result<()> {
-    let (existing, own) = (member.finalizers(), host::finalizer(host));
+    let existing = member.finalizers();
+    let own = host::finalizer(host);
     if existing.contains(&own) {
         return Ok(());
     }

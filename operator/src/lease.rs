@@ -256,7 +256,8 @@ mod tests {
         // The Lease's resource version and spec.
         let state = Arc::new(Mutex::new((1_u64, json!({}))));
         let handler = move |method: Method, body: Bytes| {
-            let (state, mut unresponsive) = (state.clone(), unresponsive.clone());
+            let state = state.clone();
+            let mut unresponsive = unresponsive.clone();
             async move {
                 drop(unresponsive.wait_for(|unresponsive| !*unresponsive).await);
                 let mut state = state.lock().expect("no panic");
@@ -310,7 +311,8 @@ mod tests {
         let client = fake_client(&unresponsive);
         let lease_for =
             |identity| KubernetesLease::new(client.clone(), "getvpn-system", identity, 300);
-        let (mut one, mut other) = (lease_for("one"), lease_for("other"));
+        let mut one = lease_for("one");
+        let mut other = lease_for("other");
         assert!(next_leadership_change(&mut one).await);
         assert_eq!(other.try_acquire_or_renew().await.ok(), Some(false));
         // Simulate a renewal by the same replica whose response `one` never received.

@@ -43,10 +43,11 @@ pub(crate) fn parse_peer_cas(link: &LinkStatus) -> anyhow::Result<Vec<Certificat
 /// Keeps one task running for each link. Never returns.
 pub(crate) async fn poll_sites(context: Context, serving: ServingTls) {
     let index = &context.cache.index;
-    let (mut tasks, mut running) = (JoinSet::new(), BTreeMap::<String, AbortHandle>::new());
+    let mut tasks = JoinSet::new();
+    let mut running = BTreeMap::<String, AbortHandle>::new();
     loop {
         let (names, reads) = index.track(|view| {
-            Vec::from_iter(list_accepted(view).iter().map(|(_, link)| link::group_name(link)))
+            list_accepted(view).iter().map(|(_, link)| link::group_name(link)).collect::<Vec<_>>()
         });
         for (_, task) in running.extract_if(.., |name, _| !names.contains(name)) {
             task.abort();
@@ -77,7 +78,7 @@ struct Poller {
 
 impl Drop for Poller {
     fn drop(&mut self) {
-        (self.context.cache.index).update(|index| index.set_contact(&self.name, None));
+        self.context.cache.index.update(|index| index.set_contact(&self.name, None));
     }
 }
 
@@ -109,11 +110,11 @@ impl Poller {
                     Ok(is_direct) => {
                         responded_at = now;
                         self.contact.failure = None;
-                        (self.contact.declared_ca_bundle).clone_from(&link.link.ca_bundle);
+                        self.contact.declared_ca_bundle.clone_from(&link.link.ca_bundle);
                         self.accept_state(&link);
                         // The pods of the other operator come and go, so one failure shows nothing.
                         let has_pods =
-                            (self.contact.state.as_ref()).map(|state| !state.operators.is_empty());
+                            self.contact.state.as_ref().map(|state| !state.operators.is_empty());
                         if is_direct || has_pods == Some(false) {
                             self.contact.is_routed = Some(true);
                         }
@@ -140,8 +141,7 @@ impl Poller {
                 };
                 if is_known {
                     let contact = Some(self.contact.clone());
-                    (self.context.cache.index)
-                        .update(|index| index.set_contact(&self.name, contact));
+                    self.context.cache.index.update(|index| index.set_contact(&self.name, contact));
                 }
             }
             tokio::time::sleep_until((started + MIN_POLL_INTERVAL).into()).await;
@@ -152,11 +152,11 @@ impl Poller {
     /// address, which shows that the pod networks are routed.
     async fn poll(&mut self, link: &LinkStatus) -> anyhow::Result<bool> {
         let pods = self.contact.state.iter().flat_map(|state| &state.operators);
-        let pods = Vec::from_iter(pods.map(|address| SocketAddr::new(*address, POD_PORT)));
+        let pods: Vec<_> = pods.map(|address| SocketAddr::new(*address, POD_PORT)).collect();
         let declared = link.link.addresses.iter().filter_map(|text| text.parse().ok());
         let (stream, is_direct) = match connect_to_any(&pods).await {
             Ok(stream) => (stream, true),
-            Err(_) => (connect_to_any(&Vec::from_iter(declared)).await?, false),
+            Err(_) => (connect_to_any(&declared.collect::<Vec<_>>()).await?, false),
         };
         let address = stream.peer_addr()?;
         let credentials = SingleCertAndKey::from(Arc::clone(&self.serving.link_client.borrow()));
@@ -199,9 +199,9 @@ impl Poller {
             let domain = link::site_domain(&link.link.name);
             let removed = state.remove_foreign_items(&link::scope(link));
             let registrants =
-                (state.registrants).take_if(|members| !is_site_ca(&members.ca_bundle, &domain));
+                state.registrants.take_if(|members| !is_site_ca(&members.ca_bundle, &domain));
             let servers =
-                (state.key_servers).take_if(|servers| !is_usable_trust_bundle(&servers.ca_bundle));
+                state.key_servers.take_if(|servers| !is_usable_trust_bundle(&servers.ca_bundle));
             if !is_usable_trust_bundle(&state.ca_bundle) {
                 state.ca_bundle.clear();
             }

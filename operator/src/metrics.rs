@@ -3,12 +3,13 @@
 
 mod audit;
 
+use std::collections::HashMap;
 use std::sync::Arc;
 
 use crds::v1alpha1::ExposureReason::{Exception, Migrating, NoRule, Outsider, Refused};
 use crds::v1alpha1::{FlowDirection, GetVpnGroup, GroupMember};
 use kube::ResourceExt;
-use operator_core::link;
+use operator_core::{health, link};
 use prometheus_client::encoding::EncodeLabelSet;
 use prometheus_client::metrics::counter::Counter;
 use prometheus_client::metrics::family::Family;
@@ -75,6 +76,13 @@ struct LinkLabels {
     link: String,
 }
 
+#[derive(Clone, Debug, PartialEq, Eq, Hash, EncodeLabelSet)]
+struct ProblemLabels {
+    workload_namespace: String,
+    severity: String,
+    reason: String,
+}
+
 /// Labels for the traffic of a workload. Prometheus uses `namespace` for the operator's own.
 #[derive(Clone, Debug, PartialEq, Eq, Hash, EncodeLabelSet)]
 pub struct TrafficLabels {
@@ -123,6 +131,7 @@ pub struct Metrics {
     unencrypted_flows: Family<FlowLabel, Gauge>,
     nodes_without_agent: Gauge,
     links_up: Family<LinkLabels, Gauge>,
+    problems: Family<ProblemLabels, Gauge>,
 }
 
 impl Metrics {
@@ -148,6 +157,7 @@ impl Metrics {
             unencrypted_flows: Family::default(),
             nodes_without_agent: Gauge::default(),
             links_up: Family::default(),
+            problems: Family::default(),
         };
         metrics.initialize_series();
         metrics.audit.register(&mut registry);
@@ -215,6 +225,11 @@ impl Metrics {
             metrics.links_up.clone(),
         );
         registry.register(
+            "problems",
+            "Problems in `status.health` of the groups and GroupMembers of a namespace, by severity and reason",
+            metrics.problems.clone(),
+        );
+        registry.register(
             "build",
             "Build information of the running binary",
             Info::new(runtime::version::build_info_labels()),
@@ -262,6 +277,36 @@ impl Metrics {
                 let is_up = link.reason == link::REASON_ESTABLISHED;
                 self.links_up.get_or_create(&labels).set(is_up.into());
             }
+        }
+    }
+
+    /// `now` is in Unix seconds.
+    pub fn update_problem_gauge(
+        &self,
+        groups: &[Arc<GetVpnGroup>],
+        members: &[Arc<GroupMember>],
+        now: i64,
+    ) {
+        let groups = groups.iter().map(|group| (group.namespace(), health::read(&**group, now)));
+        let members =
+            members.iter().map(|member| (member.namespace(), health::read(&**member, now)));
+        let mut counts = HashMap::<_, i64>::new();
+        for (namespace, problems) in groups.chain(members) {
+            for problem in problems {
+                let labels = ProblemLabels {
+                    workload_namespace: namespace.clone().unwrap_or_default(),
+                    severity: format!("{:?}", problem.severity),
+                    // The encoder escapes nothing, and a member chooses some reasons.
+                    reason: problem
+                        .reason
+                        .replace(|letter: char| !letter.is_ascii_alphanumeric(), "_"),
+                };
+                *counts.entry(labels).or_default() += 1;
+            }
+        }
+        self.problems.clear();
+        for (labels, count) in counts {
+            self.problems.get_or_create(&labels).set(count);
         }
     }
 

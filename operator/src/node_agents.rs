@@ -35,9 +35,10 @@ pub(crate) async fn label_nodes(context: Context) {
                 has_failed = true;
             }
         }
-        match has_failed {
-            true => tokio::time::sleep(RETRY_INTERVAL).await,
-            false => context.cache.index.changed(reads).await,
+        if has_failed {
+            tokio::time::sleep(RETRY_INTERVAL).await
+        } else {
+            context.cache.index.changed(reads).await
         }
         tokio::time::sleep(NODE_DEBOUNCE_INTERVAL).await;
     }
@@ -89,7 +90,8 @@ async fn set_readiness_gate(context: &Context, pod: &PodName, patch: Value) -> R
     let pods = Api::<Pod>::namespaced(context.client.clone(), namespace);
     match pods.patch_status(name, &PatchParams::default(), &Patch::Strategic(patch)).await {
         Err(kube::Error::Api(status)) if status.code == 404 => Ok(()),
-        patched => (patched.map(drop))
+        patched => patched
+            .map(drop)
             .api_context(|| format!("set the readiness gate of pod {namespace}/{name}")),
     }
 }
@@ -109,7 +111,7 @@ pub(crate) async fn add_pods_to_groups(
         let found: Option<Pod> =
             kube_requests::read(&context.client, "pod", namespace, &name).await?;
         if let Some(pod) = found.filter(|pod| !runs_member(pod)) {
-            let patch = (context.cache.index).read(|view| {
+            let patch = context.cache.index.read(|view| {
                 injection::build_group_join_patch(
                     &pod,
                     view.settings(namespace).catalog(),

@@ -1,13 +1,11 @@
 //! Writes the status of user resources when it changes, using a dedicated field manager. No other
 //! part of the object is modified.
 
-use std::time::Duration;
-
-use crds::v1alpha1::MigrationStatus;
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::Time;
 use kube::Api;
 use kube::api::{Patch, PatchParams};
 use operator_core::objects::labels;
+use operator_core::objects::status_writes::needs_precondition;
 use serde::Serialize;
 use serde_json::json;
 
@@ -15,9 +13,6 @@ use crate::context::Context;
 use crate::error::{Error, KubeResultExt as _};
 use crate::k8s::kube_requests::NamespacedResource;
 use crate::metrics::ResourceKindLabel;
-
-/// Delay between a status that takes a step and the next decision.
-pub(crate) const NEXT_STEP_DELAY: Duration = Duration::from_millis(300);
 
 /// Updates an object's status if the status has changed. Returns whether a write happened.
 ///
@@ -44,17 +39,7 @@ pub async fn write_if_changed<K: NamespacedResource, S: Serialize + PartialEq>(
         "metadata": { "name": name, "uid": object.meta().uid },
         "status": status,
     });
-    // The status is the only record of a migration's step, and of the namespaces that have
-    // encrypted. Add a `resourceVersion` precondition, so that a stale write cannot undo either.
-    let migration = &patch["status"]["migration"];
-    if *migration != json!(current)["migration"]
-        || !migration["from"].is_null()
-        || patch["status"]["leaving"] != json!(current)["leaving"]
-        || !patch["status"]["host"].is_null()
-        || patch["status"]["links"] != json!(current)["links"]
-        || !patch["status"]["links"].is_null()
-        || !patch["status"]["encryptedNamespaces"].is_null()
-    {
+    if needs_precondition(&json!(current), &patch["status"]) {
         patch["metadata"]["resourceVersion"] = json!(object.meta().resource_version);
     }
     let parameters = PatchParams::apply(labels::STATUS_FIELD_MANAGER).force();
@@ -70,23 +55,6 @@ pub async fn write_if_changed<K: NamespacedResource, S: Serialize + PartialEq>(
             Err(error).api_context(|| format!("write the status of {kind} {namespace}/{name}"))
         }
     }
-}
-
-/// Returns the delay until the next reconciliation of a migration between plaintext and encryption.
-///
-/// Returns a short delay if the migration is in progress or its status has just changed. Otherwise
-/// returns `None`. If [`write_if_changed`] skipped a status update after a conflict, the next
-/// reconciliation also retries that update.
-pub(crate) fn migration_requeue_delay(
-    before: Option<&MigrationStatus>,
-    after: Option<&MigrationStatus>,
-) -> Option<Duration> {
-    if before != after {
-        return Some(NEXT_STEP_DELAY);
-    }
-    let waited =
-        now().0.as_second() - after.filter(|it| it.from.is_some())?.since_time.0.as_second();
-    Some(Duration::from_secs(if waited < 120 { 1 } else { 3 }))
 }
 
 /// Returns the current time in whole seconds, for status timestamps.

@@ -172,14 +172,16 @@ async fn update_gauges(context: Context) {
         tokio::time::sleep(Duration::from_secs(10)).await;
         let mut members = context.cache.members.all();
         context.metrics.update_unencrypted_flow_gauge(&members);
+        let now = runtime::clock::since_epoch().as_secs().cast_signed();
+        let groups = context.cache.groups.all();
+        context.metrics.update_problem_gauge(&groups, &members, now);
         // A time without a leader is a gap in the record.
         members.retain(|_| context.metrics.leader.get() == 1);
-        let now = runtime::clock::since_epoch().as_secs().cast_signed();
         context.metrics.audit.update(&members, now);
         runtime::lock(&context.traffic).prune(&context.metrics);
         let nodes = context.cache.index.read(count_nodes_without_agent);
         context.metrics.update_missing_agent_gauge(nodes);
-        context.metrics.update_link_gauge(&context.cache.groups.all());
+        context.metrics.update_link_gauge(&groups);
     }
 }
 
@@ -192,11 +194,13 @@ async fn start_endpoints(
     shutdown: &Shutdown,
     servers: &mut JoinSet<()>,
 ) -> anyhow::Result<Option<FeedHandle>> {
-    let (arguments, mut feed_inputs) = (&context.arguments, None);
+    let arguments = &context.arguments;
+    let mut feed_inputs = None;
     if arguments.webhook == FeatureToggle::Enabled {
         let router = webhook::router(context.clone(), serving.identity.clone());
         let listener = bind("--webhook-listen", arguments.webhook_listen).await?;
-        let (tls, shutdown) = (serving.webhook_tls.clone(), shutdown.clone());
+        let tls = serving.webhook_tls.clone();
+        let shutdown = shutdown.clone();
         servers.spawn(https::serve(WEBHOOK_CONNECTION_LIMITS, listener, tls, router, shutdown));
     }
     if arguments.enrolment == FeatureToggle::Enabled {
@@ -222,7 +226,8 @@ async fn start_endpoints(
         }
         let router = enrolment::router(state);
         let listener = bind("--enrolment-listen", arguments.enrolment_listen).await?;
-        let (tls, shutdown) = (serving.enrolment_tls.clone(), shutdown.clone());
+        let tls = serving.enrolment_tls.clone();
+        let shutdown = shutdown.clone();
         servers.spawn(https::serve(ENROLMENT_CONNECTION_LIMITS, listener, tls, router, shutdown));
     }
     Ok(feed_inputs)

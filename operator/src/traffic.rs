@@ -37,7 +37,7 @@ impl Traffic {
             if series.len() >= MAX_SERIES_PER_NAMESPACE && !series.contains_key(&labels) {
                 labels = TrafficLabels::new(namespace, "", verdict);
             }
-            (metrics.traffic.get_or_create(&labels)).inc_by(edge.bytes.unsigned_abs());
+            metrics.traffic.get_or_create(&labels).inc_by(edge.bytes.unsigned_abs());
             series.insert(labels, view.now.seconds());
             metrics.audit.count_border(namespace, edge);
         }

@@ -89,9 +89,10 @@ mod tests {
     /// Runs the check on a cluster whose second page of pods is `pods`.
     async fn check(pods: Vec<Value>) -> anyhow::Result<()> {
         let list_pods = async move |RawQuery(query): RawQuery| {
-            Json(match query.unwrap_or_default().contains("continue=next") {
-                false => json!({ "metadata": { "continue": "next" }, "items": [] }),
-                true => json!({ "metadata": {}, "items": pods }),
+            Json(if !query.unwrap_or_default().contains("continue=next") {
+                json!({ "metadata": { "continue": "next" }, "items": [] })
+            } else {
+                json!({ "metadata": {}, "items": pods })
             })
         };
         let released = json!({ "metadata": {}, "items": [{ "metadata": { "name": "released" } }] });

@@ -76,7 +76,7 @@ pub(crate) async fn record(context: &Context, name: &str) -> Result<(), Error> {
             config_maps(context).create(&PostParams::default(), &record).await
         }
     };
-    (written.map(drop)).api_context(|| format!("record that namespace {name} has left its group"))
+    written.map(drop).api_context(|| format!("record that namespace {name} has left its group"))
 }
 
 pub(crate) async fn forget(context: &Context, name: &str) -> Result<(), Error> {
@@ -87,7 +87,7 @@ pub(crate) async fn forget(context: &Context, name: &str) -> Result<(), Error> {
     match merge_patch(&config_maps(context), CONFIG_MAP, json!({ "data": { name: null } })).await {
         Err(kube::Error::Api(status)) if status.code == 404 => Ok(()),
         result => {
-            (result.map(drop)).api_context(|| format!("record that namespace {name} joins a group"))
+            result.map(drop).api_context(|| format!("record that namespace {name} joins a group"))
         }
     }
 }

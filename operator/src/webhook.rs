@@ -95,7 +95,8 @@ async fn handle_admission_review(
     body: Bytes,
 ) -> Result<Json<Value>, StatusCode> {
     let started = runtime::clock::now();
-    let (context, cache) = (&webhook.context, &webhook.context.cache);
+    let context = &webhook.context;
+    let cache = &webhook.context.cache;
     let from_cache = |namespace: &str| {
         // Use the cache only if this namespace is synced. Otherwise a GroupMember that selects the
         // pod could be missing from the cache.
@@ -124,14 +125,12 @@ async fn handle_admission_review(
     let cached_count = || cache.members.in_namespace(&namespace).len();
     let live_count = webhook.live_namespaces.count_members(&namespace);
     let is_current = !rejected && live_count.await.map_err(unavailable)? == Some(cached_count());
-    let resources = match is_current {
-        true => from_cache(&namespace).ok_or(StatusCode::SERVICE_UNAVAILABLE)?,
-        false => {
-            let add_shared =
-                |resources| cache.index.lock().add_other_namespaces(&namespace, resources);
-            let resources = webhook.live_namespaces.fetch_resources(&namespace, add_shared);
-            resources.await.map_err(unavailable)?
-        }
+    let resources = if is_current {
+        from_cache(&namespace).ok_or(StatusCode::SERVICE_UNAVAILABLE)?
+    } else {
+        let add_shared = |resources| cache.index.lock().add_other_namespaces(&namespace, resources);
+        let resources = webhook.live_namespaces.fetch_resources(&namespace, add_shared);
+        resources.await.map_err(unavailable)?
     };
     let decide = |mark| webhook.decide_injection(&body, |_| Some(Arc::clone(&resources)), mark);
     let (mut review, mut decision, _) = decide(None).await?;
@@ -302,7 +301,8 @@ fn report_injection_failure(
         // Publish the Event on the GroupMember, because the pod does not exist yet. The pod's
         // creator sees the same message in the API server's response.
         let note = format!("{name}: {reason}: {}", notice.message);
-        let (events, member) = (context.events.clone(), member.clone());
+        let events = context.events.clone();
+        let member = member.clone();
         tokio::spawn(async move { events.publish(&*member, message, "Inject", &note).await });
     }
 }

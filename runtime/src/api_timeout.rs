@@ -62,7 +62,8 @@ where
     }
 
     fn call(&mut self, request: Request<Q>) -> Self::Future {
-        let (limit, streaming) = (self.limit, is_streaming_request(request.uri()));
+        let limit = self.limit;
+        let streaming = is_streaming_request(request.uri());
         let response = self.inner.call(request);
         Box::pin(async move {
             let response = timeout(limit, response).await;

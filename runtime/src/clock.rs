@@ -21,7 +21,8 @@ mod tests {
 
     #[tokio::test(start_paused = true)]
     async fn now_follows_a_paused_clock() {
-        let (started, hour) = (now(), Duration::from_secs(3600));
+        let started = now();
+        let hour = Duration::from_secs(3600);
         tokio::time::advance(hour).await;
         assert_eq!(now(), started + hour);
     }

@@ -180,7 +180,9 @@ fn decode_utf8(bytes: &[u8]) -> Result<Zeroizing<String>, TextError> {
 ///
 /// The `#` must be outside quotes. It must also begin the line or follow whitespace.
 fn find_comment_start(line: &[u8]) -> usize {
-    let (mut in_single, mut in_double, mut after_space) = (false, false, true);
+    let mut in_single = false;
+    let mut in_double = false;
+    let mut after_space = true;
     for (offset, byte) in line.iter().enumerate() {
         match byte {
             b'#' if after_space && !in_single && !in_double => return offset,

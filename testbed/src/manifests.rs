@@ -130,7 +130,8 @@ fn describe_non_getvpn_object(document: &str) -> Option<String> {
     }
     let object: Value = serde_saphyr::from_str(document).ok()?;
     let text = |pointer: &str| object.pointer(pointer).and_then(Value::as_str);
-    let (version, kind) = (text("/apiVersion")?, text("/kind")?);
+    let version = text("/apiVersion")?;
+    let kind = text("/kind")?;
     let own = version.starts_with(crds::GROUP) || GETVPN_KINDS.contains(&kind);
     // Never skip a `kind: List` document, because it may contain getvpn objects.
     (!own && kind != "List").then(|| match text("/metadata/name") {

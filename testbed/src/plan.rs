@@ -247,7 +247,8 @@ fn plan_members(
     let mut memberships: BTreeMap<u16, Vec<(usize, GroupMember)>> = BTreeMap::new();
     let mut last = 0_u16;
     for resource in resources {
-        let (name, group_ref) = (member_name(resource), &resource.spec.group_ref.name);
+        let name = member_name(resource);
+        let group_ref = &resource.spec.group_ref.name;
         let is_referenced = |group: &GroupPlan| group_name(&group.resource) == group_ref;
         let Some(group) = groups.iter().position(is_referenced) else {
             return Err(LabError::Usage(format!(

@@ -66,13 +66,14 @@ impl ValidatedManifests {
 
     fn load_with(files: &[PathBuf], complete: fn(&mut Value)) -> Result<Self, LabError> {
         let names = files.iter().map(|file| file.display().to_string());
-        let names = Vec::from_iter(names).join(", ");
+        let names = names.collect::<Vec<_>>().join(", ");
         Self::validate(&names, manifests::parse(manifests::read_files(files)?, complete)?)
     }
 
     /// Returns the resources of a lab that is started without a file.
     pub fn example() -> Result<Self, LabError> {
-        let (name, text) = ("the built-in example", include_str!("../../examples/quickstart.yaml"));
+        let name = "the built-in example";
+        let text = include_str!("../../examples/quickstart.yaml");
         Self::validate(
             name,
             manifests::parse(vec![(name.to_owned(), text.to_owned().into())], |_| {})?,

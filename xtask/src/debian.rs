@@ -264,12 +264,14 @@ fn parse_owners(output: &str) -> BTreeSet<String> {
 /// Unpacks the `nft` of another Debian release into `home`, unless it is there. Returns a directory
 /// for the `PATH`.
 pub(crate) fn unpack_nft(suite: &str, home: &Path) -> Result<PathBuf> {
-    let (architecture, directory) = (Architecture::host()?, home.join("bin"));
+    let architecture = Architecture::host()?;
+    let directory = home.join("bin");
     if directory.join("nft").is_file() {
         return Ok(directory);
     }
     let root = download(architecture, Some(suite), &["nftables"], home)?;
-    let (root, triplet) = (root.display(), architecture.triplet());
+    let root = root.display();
+    let triplet = architecture.triplet();
     let script = format!(
         "#!/bin/sh\nlibraries={root}/lib/{triplet}:{root}/usr/lib/{triplet}\n\
          for loader in {root}/lib/{triplet}/ld-linux-* {root}/usr/lib/{triplet}/ld-linux-*; do\n\
@@ -288,14 +290,17 @@ fn download(
     packages: &[&str],
     home: &Path,
 ) -> Result<PathBuf> {
-    let (name, home) = (architecture.name(), std::path::absolute(home)?);
-    let (root, cache) = (home.join("root"), home.join("cache"));
+    let name = architecture.name();
+    let home = std::path::absolute(home)?;
+    let root = home.join("root");
+    let cache = home.join("cache");
     for directory in [&root, &cache] {
         if directory.exists() {
             std::fs::remove_dir_all(directory)?;
         }
     }
-    let (status, lists) = (home.join("status"), home.join("lists"));
+    let status = home.join("status");
+    let lists = home.join("lists");
     let archives = cache.join("archives");
     std::fs::create_dir_all(lists.join("lists/partial"))?;
     std::fs::create_dir_all(archives.join("partial"))?;
@@ -306,8 +311,8 @@ fn download(
         let mirrors = run(Command::new("apt-get").args(query))?;
         let mirror =
             mirrors.lines().next().context("apt knows no Debian mirror; run `apt-get update`")?;
-        let (sources, keys) =
-            (home.join("sources.list"), "/usr/share/keyrings/debian-archive-keyring.gpg");
+        let sources = home.join("sources.list");
+        let keys = "/usr/share/keyrings/debian-archive-keyring.gpg";
         std::fs::write(&sources, format!("deb [signed-by={keys}] {mirror} {suite} main\n"))?;
         other_sources.push(format!("--option=Dir::Etc::SourceList={}", sources.display()));
         other_sources.push("--option=Dir::Etc::SourceParts=-".to_owned());

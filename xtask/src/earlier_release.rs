@@ -65,7 +65,8 @@ impl Release {
         if self.bin_dir().is_dir() {
             return Ok(true);
         }
-        let (commit, sources) = (&self.commit, self.source_dir());
+        let commit = &self.commit;
+        let sources = self.source_dir();
         files::create_dir_all(&sources)?;
         let archive = sources.with_extension("tar");
         git(commit, Command::new("git").args(["archive", commit, "-o"]).arg(&archive))?;

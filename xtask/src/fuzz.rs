@@ -34,8 +34,8 @@ pub(crate) fn run(arguments: &Arguments) -> Result<()> {
         let run = |name| {
             run_target(name, arguments).inspect_err(|error| eprintln!("{name}: {error:#}")).is_ok()
         };
-        let threads =
-            Vec::from_iter(arguments.targets.iter().map(|name| scope.spawn(move || run(name))));
+        let threads: Vec<_> =
+            arguments.targets.iter().map(|name| scope.spawn(move || run(name))).collect();
         threads.into_iter().all(|thread| thread.join().unwrap_or(false))
     });
     ensure!(passed, "a fuzz target failed");

@@ -34,7 +34,8 @@ pub(crate) fn run(arguments: &Arguments) -> Result<()> {
 
 /// Runs the generators in a temporary copy, and fails with a list of the files that they change.
 pub(crate) fn check() -> Result<()> {
-    let (before, copy) = (Snapshot::take(root(), PATHS)?, tempfile::tempdir()?);
+    let before = Snapshot::take(root(), PATHS)?;
+    let copy = tempfile::tempdir()?;
     before.write_to(copy.path())?;
     write(copy.path())?;
     let stale = before.differences(&Snapshot::take(copy.path(), PATHS)?);

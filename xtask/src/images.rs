@@ -62,9 +62,9 @@ pub(crate) fn pack_all(profile: &str) -> Result<()> {
 
 /// Builds and packs the images that only tests use, and loads them into the cluster's nodes.
 pub(crate) fn load_tools(paths: &ClusterPaths) -> Result<()> {
-    let recipes = Vec::from_iter(RECIPES.iter().filter(|recipe| !recipe.is_product_image()));
+    let recipes: Vec<_> = RECIPES.iter().filter(|recipe| !recipe.is_product_image()).collect();
     pack(&recipes, &build_binaries(&recipes, "dev")?, TEST_TAG)?;
-    { recipes.iter() }.try_for_each(|recipe| load(paths, &archive_path(recipe.name)))
+    recipes.iter().try_for_each(|recipe| load(paths, &archive_path(recipe.name)))
 }
 
 /// Packs the product images from the binaries in `directory`, and loads them into the cluster's
@@ -106,7 +106,7 @@ pub(crate) fn run(arguments: &Arguments) -> Result<()> {
     let tag = arguments.tag.as_deref().unwrap_or(revision::version());
     if let Some(parent) = &arguments.unpack {
         return with_host_inputs(&directory, tag, |build| {
-            (selected.iter()).try_for_each(|recipe| {
+            selected.iter().try_for_each(|recipe| {
                 tar::unpack(&recipe.image(build)?.0.files, &parent.join(recipe.name))
             })
         });
@@ -165,7 +165,8 @@ pub(crate) fn pack_product(
     build: &BuildInputs<'_>,
     file: &Path,
 ) -> Result<(Vec<Image>, BTreeSet<Package>)> {
-    let (mut images, mut packages) = (Vec::new(), BTreeSet::new());
+    let mut images = Vec::new();
+    let mut packages = BTreeSet::new();
     for recipe in select_recipes(&[]) {
         let (image, from) = recipe.image(build)?;
         images.push(image);
@@ -191,7 +192,7 @@ fn build_static_binaries(names: &[&str], profile: &str) -> Result<PathBuf> {
 pub(crate) fn ensure_static(directory: &Path, names: &[&str], system: &Sysroot) -> Result<()> {
     for name in names {
         let file = directory.join(name);
-        let libraries = Vec::from_iter(system.shared_libraries(&file)?.into_keys());
+        let libraries: Vec<_> = system.shared_libraries(&file)?.into_keys().collect();
         if !libraries.is_empty() {
             bail!("{} is not statically linked: it needs {}", file.display(), libraries.join(", "));
         }

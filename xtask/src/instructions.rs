@@ -69,7 +69,8 @@ pub(crate) fn run(arguments: &Arguments) -> Result<()> {
     let baseline = read_baseline(&path)?;
     let mut regressions = Vec::new();
     for measurement in &measurements {
-        let (name, instructions) = (&measurement.name, measurement.instructions);
+        let name = &measurement.name;
+        let instructions = measurement.instructions;
         let expected =
             baseline.iter().find(|measurement| measurement.name == *name).ok_or_else(|| {
                 anyhow!("{BASELINE_PATH} has no baseline for {name}: run with --update")

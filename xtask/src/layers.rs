@@ -14,7 +14,8 @@ use crate::sbom::normal_dependencies;
 
 /// The workspace crates that each crate may depend on. Every crate must be listed.
 const ALLOWED: &[(&str, &[&str])] = &[
-    ("crds", &[]),
+    ("crds-base", &[]),
+    ("crds", &["crds-base"]),
     ("gikev2", &[]),
     ("processes", &[]),
     ("runtime", &[]),
@@ -22,18 +23,32 @@ const ALLOWED: &[(&str, &[&str])] = &[
     ("gdoi", &["gikev2"]),
     ("test-support", &["gdoi", "gikev2"]),
     ("gm-core", &["crds", "gdoi", "gikev2"]),
-    ("keyserver-core", &["crds", "gdoi", "gikev2"]),
+    ("gm-feed", &["crds", "gikev2", "gm-core"]),
+    ("gm-firewall", &["crds", "gm-core", "gm-feed"]),
+    ("keyserver-core", &["crds-base", "gdoi", "gikev2"]),
     ("operator-core", &["crds"]),
-    ("gm-sidecar-member", &["crds", "gdoi", "gikev2", "gm-core", "runtime"]),
+    (
+        "gm-sidecar-member",
+        &["crds", "gdoi", "gikev2", "gm-core", "gm-feed", "gm-firewall", "runtime"],
+    ),
     (
         "gm-sidecar-agent",
-        &["crds", "gikev2", "gm-core", "gm-sidecar-member", "operator-core", "runtime"],
+        &["crds", "gikev2", "gm-core", "gm-feed", "gm-sidecar-member", "operator-core", "runtime"],
     ),
     (
         "gm-sidecar",
-        &["crds", "gikev2", "gm-core", "gm-sidecar-agent", "gm-sidecar-member", "runtime"],
+        &[
+            "crds",
+            "gikev2",
+            "gm-core",
+            "gm-firewall",
+            "gm-sidecar-agent",
+            "gm-sidecar-member",
+            "runtime",
+        ],
     ),
     ("keyserver", &["crds", "gdoi", "gikev2", "keyserver-core", "runtime"]),
+    ("key-servers", &["crds", "gikev2", "keyserver", "processes", "runtime", "test-support"]),
     ("operator", &["crds", "gikev2", "operator-core", "runtime"]),
     ("testbed", &["crds", "operator-core", "processes", "runtime", "sites"]),
     ("sites", &["crds", "gikev2", "operator-core", "runtime"]),
@@ -72,6 +87,7 @@ const ALLOWED: &[(&str, &[&str])] = &[
             "e2e-cluster",
             "gikev2",
             "gm-sidecar-member",
+            "key-servers",
             "keyserver",
             "operator-core",
             "processes",
@@ -84,7 +100,7 @@ const ALLOWED: &[(&str, &[&str])] = &[
         "simulation",
         &["crds", "gdoi", "gikev2", "gm-core", "gm-sidecar-member", "keyserver-core", "runtime"],
     ),
-    ("cluster-simulation", &["crds", "gm-core", "operator-core"]),
+    ("cluster-simulation", &["crds", "gm-core", "gm-feed", "gm-firewall", "operator-core"]),
     (
         "fuzz",
         &[
@@ -106,7 +122,8 @@ const ALLOWED: &[(&str, &[&str])] = &[
 ];
 
 /// Crates that must not use I/O, clocks or the operating system's entropy.
-const PURE: &[&str] = &["gdoi", "gikev2", "gm-core", "keyserver-core", "operator-core"];
+const PURE: &[&str] =
+    &["gdoi", "gikev2", "gm-core", "gm-feed", "gm-firewall", "keyserver-core", "operator-core"];
 
 /// Attribute with which a pure crate enables the lists of `clippy.toml`, without whitespace.
 const PURITY_LINTS: &str = "#![cfg_attr(not(test),forbid(clippy::disallowed_macros,clippy::disallowed_methods,clippy::disallowed_types))]";

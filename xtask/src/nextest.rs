@@ -71,7 +71,7 @@ impl Stage {
 impl<'a> Nextest<'a> {
     /// Builds the binaries and tests of all crates but `excluded`. Returns `None` if the build fails.
     pub(crate) fn build(run: &'a TestRun, retries: u8, excluded: &[&str]) -> Result<Option<Self>> {
-        let excluded = Vec::from_iter(excluded.iter().map(|name| format!("--exclude={name}")));
+        let excluded: Vec<_> = excluded.iter().map(|name| format!("--exclude={name}")).collect();
         let program = tools::nextest()?;
         let mut build = cargo();
         build.args(["build", "--workspace", "--all-targets", "--locked"]);
@@ -195,7 +195,8 @@ impl<'a> Nextest<'a> {
 
 /// Returns the outcome of each expected test. A test without a result has failed.
 fn parse_results<'a>(events: &str, expected: &'a BTreeSet<String>) -> BTreeMap<&'a str, Outcome> {
-    let mut results = BTreeMap::from_iter(expected.iter().map(|test| (&**test, Outcome::Failed)));
+    let mut results: BTreeMap<_, _> =
+        expected.iter().map(|test| (&**test, Outcome::Failed)).collect();
     for event in parse_events(events).filter(|event| event["event"] == "ok") {
         let (test, was_retried) = parse_name(&event);
         if let Some(outcome) = results.get_mut(test) {
@@ -217,7 +218,7 @@ fn panic_message(events: &str, test: &str) -> Option<String> {
     let event = parse_events(events)
         .find(|event| event["event"] == "failed" && parse_name(event).0 == test)?;
     let (_, panic) = event["stdout"].as_str()?.split_once("panicked at ")?;
-    let message = Vec::from_iter(panic.lines().take(2)).join(" ");
+    let message = panic.lines().take(2).collect::<Vec<_>>().join(" ");
     Some(message.chars().take(400).collect())
 }
 
@@ -239,7 +240,7 @@ mod tests {
             {"type":"test","event":"ok","name":"f#2"}
             {"type":"test","event":"failed","name":"g#2"}"#;
         let expected = ["a", "b", "c", "d", "e", "f", "g"].map(String::from).into();
-        let outcomes = Vec::from_iter(parse_results(events, &expected).into_values());
+        let outcomes: Vec<_> = parse_results(events, &expected).into_values().collect();
         assert_eq!(outcomes, [Passed, Failed, Failed, Failed, Failed, Flaky, Failed]);
     }
 

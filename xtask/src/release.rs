@@ -68,11 +68,10 @@ impl Arguments {
 /// Returns the registry in lower case, as image names require.
 fn parse_registry(text: &str) -> Result<String, &'static str> {
     let is_valid = |letter: char| letter.is_ascii_alphanumeric() || "._-:/".contains(letter);
-    match !text.is_empty() && !text.contains("//") && text.chars().all(is_valid) {
-        true => Ok(text.trim_end_matches('/').to_ascii_lowercase()),
-        false => {
-            Err("expected a host and a path without a scheme, such as registry.example.com/team")
-        }
+    if !text.is_empty() && !text.contains("//") && text.chars().all(is_valid) {
+        Ok(text.trim_end_matches('/').to_ascii_lowercase())
+    } else {
+        Err("expected a host and a path without a scheme, such as registry.example.com/team")
     }
 }
 
@@ -120,7 +119,8 @@ pub(crate) fn run(arguments: &Arguments) -> Result<()> {
     let registry = arguments.registry.as_deref();
     let chart = registry.map(|registry| format!("oci://{registry}/charts/getvpn:{}", version()));
     let environment = Vec::from_iter(chart.as_deref().map(|url| ("GETVPN_PUBLISHED_CHART", url)));
-    let (mut packages, mut all_images) = (Vec::new(), Vec::new());
+    let mut packages = Vec::new();
+    let mut all_images = Vec::new();
     for architecture in &architectures {
         let system = debian::Sysroot::for_architecture(*architecture)?;
         let bin_dir = build_binaries(arguments, &system, &environment)?;

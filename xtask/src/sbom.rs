@@ -98,7 +98,8 @@ impl CrateGraph {
         );
         for (text, names) in texts {
             let names = Vec::from_iter(names).join(", ");
-            let (rule, text) = ("=".repeat(80), text.trim());
+            let rule = "=".repeat(80);
+            let text = text.trim();
             notices.push_str(&format!("\n{rule}\n{names}\n\n{text}\n"));
         }
         Ok(notices)
@@ -199,7 +200,8 @@ fn licence_files(package: &Package) -> Result<Vec<String>> {
     let mut files = Vec::new();
     for entry in std::fs::read_dir(directory).with_context(|| directory.to_string())? {
         let entry = entry?;
-        let (path, name) = (entry.path(), entry.file_name());
+        let path = entry.path();
+        let name = entry.file_name();
         let name = name.to_string_lossy().to_uppercase();
         let prefixes = ["LICENSE", "LICENCE", "COPYING", "COPYRIGHT", "NOTICE", "UNLICENSE"];
         if path.is_file() && prefixes.iter().any(|prefix| name.starts_with(prefix)) {

@@ -141,7 +141,8 @@ fn soak(
     command.args((arguments.keying == "pairs").then_some("--pair-keys"));
     command.arg("--prometheus");
     command.arg(packages.root().join("usr/bin/prometheus"));
-    let (chart, plugin) = (root().join("charts/getvpn"), bin_dir.join(PLUGIN));
+    let chart = root().join("charts/getvpn");
+    let plugin = bin_dir.join(PLUGIN);
     let values = match &*arguments.placement {
         "node" => CHART_VALUES.to_owned(),
         _ => format!("{CHART_VALUES},nodeAgent.enabled=false"),

@@ -209,7 +209,7 @@ impl Counts {
             self.skipped.iter().map(|(reason, count)| format!("{count} skipped: {reason}\n"));
         format!(
             "{}{} passed, {} failed, {} skipped\n",
-            String::from_iter(failed.chain(skipped)),
+            failed.chain(skipped).collect::<String>(),
             self.passed,
             self.failed.len(),
             self.skipped.values().sum::<usize>()

@@ -48,7 +48,7 @@ fn run(tier: Tier, only: Option<Suite>, retries: u8) -> Result<()> {
     let (steps, others): (Vec<_>, Vec<_>) = plan::steps()
         .into_iter()
         .partition(|step| step.tier <= tier && only.is_none_or(|suite| suite == step.suite));
-    let mut tools = Vec::from_iter(steps.iter().flat_map(Step::required_tools));
+    let mut tools: Vec<_> = steps.iter().flat_map(Step::required_tools).collect();
     tools.sort_unstable();
     tools.dedup();
     programs::require(
@@ -63,7 +63,7 @@ fn run(tier: Tier, only: Option<Suite>, retries: u8) -> Result<()> {
     let run = TestRun::new("test-logs")?;
     let has_idle_time = tier >= Tier::Test && only.is_none();
     let (background, steps): (Vec<_>, Vec<_>) =
-        (steps.into_iter()).partition(|step| has_idle_time && step.can_run_when_idle());
+        steps.into_iter().partition(|step| has_idle_time && step.can_run_when_idle());
     // Report what needs no build without waiting for it.
     let mut steps = &steps[..];
     while let [first, rest @ ..] = steps
@@ -200,9 +200,8 @@ impl Runner<'_> {
         cluster.remove_after(run, || {
             let up = cluster.xtask(&[&["up", "--like", flavor], options].concat());
             let mut install = cluster.xtask(&["install"]);
-            install.args(
-                (steps.iter().any(Step::needs_application_image)).then_some("--applications"),
-            );
+            install
+                .args(steps.iter().any(Step::needs_application_image).then_some("--applications"));
             let is_running = run.check_command(&format!("create the {flavor} cluster"), &up)?
                 && run.check_command(&format!("install on the {flavor} cluster"), &install)?;
             let cluster = is_running.then_some(&cluster);

@@ -130,8 +130,8 @@ impl Release {
 /// Returns the version of the release artifacts in `directory`, taken from the CRD chart's file
 /// name.
 fn artifact_version(directory: &Path) -> Result<String> {
-    let names = fs::read_dir(directory)?.flatten().map(|entry| entry.file_name());
-    { names }
+    let mut names = fs::read_dir(directory)?.flatten().map(|entry| entry.file_name());
+    names
         .find_map(|name| {
             Some(name.to_str()?.strip_prefix("getvpn-crds-")?.strip_suffix(".tgz")?.to_owned())
         })

@@ -510,6 +510,74 @@ tests:
               description: A migration is waiting, is paused, or was rolled back.
               runbook_url: RUNBOOKS/members-unencrypted.md
 
+  - name: a dead path, an overdue CA and a lost namespace alert, but their lesser forms do not
+    interval: 1m
+    input_series:
+      - series: getvpn_operator_problems{workload_namespace="front", severity="Error", reason="ProbesLost"}
+        values: "1x10"
+      - series: getvpn_operator_problems{workload_namespace="shop", severity="Warning", reason="ProbesLost"}
+        values: "1x10"
+      - series: getvpn_operator_problems{workload_namespace="keys", severity="Warning", reason="CARenewalOverdue"}
+        values: "1x10"
+      - series: getvpn_operator_problems{workload_namespace="other", severity="Note", reason="CAExpiresSoon"}
+        values: "1x10"
+      - series: getvpn_operator_problems{workload_namespace="keys", severity="Error", reason="ProtectionLost"}
+        values: "1x10"
+    alert_rule_test:
+      - eval_time: 10m
+        alertname: GetVpnPathBlocked
+        exp_alerts:
+          - exp_labels: { severity: critical, workload_namespace: front }
+            exp_annotations:
+              summary: Encrypted packets from namespace front do not arrive
+              description: Members get no response to their probes, although their peers are running.
+              runbook_url: RUNBOOKS/path-blocked.md
+      - eval_time: 10m
+        alertname: GetVpnCaExpiresSoon
+        exp_alerts:
+          - exp_labels: { severity: critical, workload_namespace: keys }
+            exp_annotations:
+              summary: The renewal of a group's CA in namespace keys is overdue
+              description: All encrypted traffic stops when it expires. `kubectl getvpn diagnose -A` has the time.
+              runbook_url: RUNBOOKS/certificate-expires-soon.md
+      - eval_time: 10m
+        alertname: GetVpnProtectionLost
+        exp_alerts:
+          - exp_labels: { severity: warning, workload_namespace: keys }
+            exp_annotations:
+              summary: A namespace has dropped out of a group in keys
+              description: Its pods run unencrypted, and `unprotect` was not run. `kubectl getvpn diagnose -A` names it.
+              runbook_url: RUNBOOKS/verdict.md
+
+  - name: a lasting no or unknown alerts, but a migration or one killed pod does not
+    interval: 1m
+    input_series:
+      - series: getvpn_operator_encryption_verdict{workload_namespace="shop", verdict="no"}
+        values: "1x100"
+      - series: getvpn_operator_encryption_verdict{workload_namespace="new", verdict="no"}
+        values: "0x90 1x10"
+      - series: getvpn_operator_encryption_verdict{workload_namespace="data", verdict="unknown"}
+        values: "1x100"
+      - series: getvpn_operator_encryption_verdict{workload_namespace="jobs", verdict="unknown"}
+        values: "0x35 1x65"
+    alert_rule_test:
+      - eval_time: 100m
+        alertname: GetVpnVerdictNo
+        exp_alerts:
+          - exp_labels: { severity: warning, workload_namespace: shop }
+            exp_annotations:
+              summary: Pods of namespace shop are not fully encrypted
+              description: A selected pod ran without a member, or plaintext passed between pods in scope, within the last hour.
+              runbook_url: RUNBOOKS/verdict.md
+      - eval_time: 100m
+        alertname: GetVpnVerdictUnknown
+        exp_alerts:
+          - exp_labels: { severity: warning, workload_namespace: data }
+            exp_annotations:
+              summary: It is unknown whether namespace data is encrypted
+              description: The counts of some members keep missing.
+              runbook_url: RUNBOOKS/verdict.md
+
   - name: a broken link alerts, but a short interruption does not
     interval: 1m
     input_series:

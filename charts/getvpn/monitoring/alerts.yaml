@@ -279,6 +279,52 @@ groups:
           summary: "{{ $value }} flows between members are still unencrypted"
           description: A migration is waiting, is paused, or was rolled back.
           runbook_url: RUNBOOKS/members-unencrypted.md
+      - alert: GetVpnPathBlocked
+        expr: max by (workload_namespace) (getvpn_operator_problems{reason="ProbesLost", severity="Error"}) > 0
+        for: 1m
+        labels:
+          severity: critical
+        annotations:
+          summary: Encrypted packets from namespace {{ $labels.workload_namespace }} do not arrive
+          description: Members get no response to their probes, although their peers are running.
+          runbook_url: RUNBOOKS/path-blocked.md
+      - alert: GetVpnCaExpiresSoon
+        expr: max by (workload_namespace) (getvpn_operator_problems{reason=~"CARenewalOverdue|CAExpired"}) > 0
+        for: 5m
+        labels:
+          severity: critical
+        annotations:
+          summary: The renewal of a group's CA in namespace {{ $labels.workload_namespace }} is overdue
+          description: All encrypted traffic stops when it expires. `kubectl getvpn diagnose -A` has the time.
+          runbook_url: RUNBOOKS/certificate-expires-soon.md
+      - alert: GetVpnProtectionLost
+        expr: max by (workload_namespace) (getvpn_operator_problems{reason="ProtectionLost"}) > 0
+        for: 5m
+        labels:
+          severity: warning
+        annotations:
+          summary: A namespace has dropped out of a group in {{ $labels.workload_namespace }}
+          description: Its pods run unencrypted, and `unprotect` was not run. `kubectl getvpn diagnose -A` names it.
+          runbook_url: RUNBOOKS/verdict.md
+      - alert: GetVpnVerdictNo
+        expr: max by (workload_namespace) (getvpn_operator_encryption_verdict{verdict="no"}) == 1
+        for: 15m
+        labels:
+          severity: warning
+        annotations:
+          summary: Pods of namespace {{ $labels.workload_namespace }} are not fully encrypted
+          description: A selected pod ran without a member, or plaintext passed between pods in scope, within the last hour.
+          runbook_url: RUNBOOKS/verdict.md
+      - alert: GetVpnVerdictUnknown
+        expr: max by (workload_namespace) (getvpn_operator_encryption_verdict{verdict="unknown"}) == 1
+        # One pod that is killed leaves the verdict unknown for an hour.
+        for: 90m
+        labels:
+          severity: warning
+        annotations:
+          summary: It is unknown whether namespace {{ $labels.workload_namespace }} is encrypted
+          description: The counts of some members keep missing.
+          runbook_url: RUNBOOKS/verdict.md
       - alert: GetVpnLinkBroken
         expr: max by (group, link) (getvpn_operator_link_up) == 0
         for: 10m

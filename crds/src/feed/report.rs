@@ -3,6 +3,7 @@
 
 use std::collections::BTreeMap;
 use std::net::{IpAddr, SocketAddr};
+use std::time::Duration;
 
 use serde::{Deserialize, Serialize};
 
@@ -59,6 +60,9 @@ pub struct TrafficReport {
     /// the member does not support links.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub links: Option<BTreeMap<String, LinkReport>>,
+    /// The member's view of its encrypted paths. Absent if it probes only during a migration.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub paths: Option<Box<PathReport>>,
 }
 
 impl TrafficReport {
@@ -76,6 +80,55 @@ impl TrafficReport {
             && gaps(self) == gaps(other)
             && self.denied_flows == other.denied_flows
             && self.plaintext_senders == other.plaintext_senders
+            && match (&self.paths, &other.paths) {
+                (Some(ours), Some(theirs)) => ours.has_same_findings(theirs),
+                (ours, theirs) => ours.is_some() == theirs.is_some(),
+            }
+    }
+}
+
+/// What keeps encrypted traffic between a member and its peers from passing.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "camelCase", default)]
+#[non_exhaustive]
+pub struct PathReport {
+    /// Seconds for which the member has been able to respond to probes. Absent while it is not.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub responding_seconds: Option<u32>,
+    /// The peers that have responded to no probe for [`Self::PROBE_TIMEOUT`], each with the seconds
+    /// since the first one.
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    pub unanswered: Vec<(IpAddr, u32)>,
+    /// The peers that for the same time have responded to small probes, but not to full-size ones.
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    pub too_large: Vec<IpAddr>,
+    /// Recent flows from other members that this one has dropped.
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    pub refused: Vec<DroppedFlow>,
+}
+
+impl PathReport {
+    /// The time without a response after which a path counts as dead.
+    pub const PROBE_TIMEOUT: Duration = Duration::from_secs(20);
+    /// The maximum length of `refused`, and of `unanswered` and `too_large` together.
+    pub const MAX_LIST_LEN: usize = 16;
+
+    /// Returns the peers that the report names.
+    pub fn peers(&self) -> impl Iterator<Item = IpAddr> {
+        let unanswered = self.unanswered.iter().map(|(peer, _)| *peer);
+        let refused = self.refused.iter().filter_map(|flow| flow.peer);
+        unanswered.chain(self.too_large.iter().copied()).chain(refused)
+    }
+
+    /// Returns whether both reports differ only in times and counts.
+    pub fn has_same_findings(&self, other: &Self) -> bool {
+        let [ours, theirs] = [self, other].map(|report| {
+            report.refused.iter().map(|flow| (&flow.reason, flow.protocol, flow.port))
+        });
+        ours.eq(theirs)
+            && self.peers().eq(other.peers())
+            && self.too_large == other.too_large
+            && self.responding_seconds.is_some() == other.responding_seconds.is_some()
     }
 }
 
@@ -135,12 +188,17 @@ impl DroppedFlow {
             FlowDirection::Outbound => "to".to_owned(),
             FlowDirection::Inbound => "from".to_owned(),
         }];
-        words.push((self.peer).map_or_else(|| "other peers".to_owned(), |peer| peer.to_string()));
-        if self.port != 0 {
-            words.extend(Protocol::name_of(self.protocol).map(str::to_owned));
-            words.push(self.port.to_string());
-        }
+        words.push(self.peer.map_or_else(|| "other peers".to_owned(), |peer| peer.to_string()));
+        words.extend(self.describe_port());
         words.join(" ")
+    }
+
+    /// Formats the protocol and the port, such as `TCP 80`, if the flow has a port.
+    pub fn describe_port(&self) -> Option<String> {
+        (self.port != 0).then(|| match Protocol::name_of(self.protocol) {
+            Some(protocol) => format!("{protocol} {}", self.port),
+            None => self.port.to_string(),
+        })
     }
 }
 

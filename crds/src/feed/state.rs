@@ -8,6 +8,7 @@ use std::net::{IpAddr, SocketAddr};
 use ipnet::IpNet;
 use serde::{Deserialize, Serialize};
 
+use super::peer_lists::{self, PeerListReaders, PeerLists};
 use crate::host::single_address;
 use crate::is_default;
 use crate::link::Scope;
@@ -72,6 +73,13 @@ pub struct FeedState {
     /// The Service ports that members DNAT, indexed by an opaque key.
     #[serde(skip_serializing_if = "BTreeMap::is_empty")]
     pub ports: BTreeMap<String, PortMapping>,
+    /// The members that the subscriber's NetworkPolicies select. [`Update::diff`] ignores them.
+    #[serde(skip_serializing_if = "BTreeMap::is_empty")]
+    pub peer_lists: PeerLists,
+    /// For a node agent, which of its pods may read which list. An update that adds this field
+    /// replaces it, and removes the lists without a reader.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub peer_list_readers: Option<PeerListReaders>,
     /// Whether the publisher accepts [`Request::Watch`](super::Request::Watch). Only a snapshot sets
     /// this field.
     #[serde(skip_serializing_if = "is_default")]
@@ -251,7 +259,8 @@ impl Update {
     /// Returns the update that turns `old` into `new`. Unlike [`Self::diff`], uses the `ports`
     /// argument in place of `new.ports`.
     pub fn diff_with_ports(old: &FeedState, new: &FeedState, mut ports: PortMap<'_>) -> Self {
-        let (mut remove, mut add) = (old.difference(new), new.difference(old));
+        let mut remove = old.difference(new);
+        let mut add = new.difference(old);
         add.keys = map_difference(&new.keys, &old.keys);
         for (key, before) in &old.ports {
             let after = ports.remove(key.as_str()).unwrap_or_default();
@@ -272,6 +281,12 @@ impl Update {
         let mut update = Self::default();
         update.add.is_stale = true;
         update
+    }
+
+    /// Returns whether the update is about peer lists, and so about nothing else.
+    pub fn changes_peer_lists(&self) -> bool {
+        self.add.peer_list_readers.is_some()
+            || !(self.add.peer_lists.is_empty() && self.remove.peer_lists.is_empty())
     }
 
     /// Returns whether the update changes nothing.
@@ -307,6 +322,12 @@ impl FeedState {
         apply_set_diff(&mut self.nodes, &remove.nodes, &add.nodes);
         apply_set_diff(&mut self.passed, &remove.passed, &add.passed);
         apply_set_diff(&mut self.service_networks, &remove.service_networks, &add.service_networks);
+        if let Some(readers) = &add.peer_list_readers {
+            let read: BTreeSet<_> = readers.values().flatten().collect();
+            self.peer_lists.retain(|id, _| read.contains(id));
+            self.peer_list_readers = Some(readers.clone());
+        }
+        peer_lists::apply(&mut self.peer_lists, &remove.peer_lists, &add.peer_lists);
         let unchanged = PortMapping::default();
         let only_added = add.ports.keys().filter(|key| !remove.ports.contains_key(*key));
         for key in remove.ports.keys().chain(only_added) {

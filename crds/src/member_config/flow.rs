@@ -168,7 +168,8 @@ impl FromStr for Ports {
 
 impl Serialize for Ports {
     fn serialize<S: Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
-        let (first, last) = (self.0.start(), self.0.end());
+        let first = self.0.start();
+        let last = self.0.end();
         if first == last {
             serializer.collect_str(first)
         } else {

@@ -433,11 +433,14 @@ pub struct GroupMemberStatus {
     /// Conditions of the GroupMember: Ready, InjectionAllowed, Registered, PolicyInSync and
     /// VersionCurrent. Present only while true: SidecarTooOld, MulticastUnavailable,
     /// TrafficInClear, NoMatchingPods, Gateway, PluginPolicies, PlaintextSent, PlaintextDropped,
-    /// PlaintextAfterReboot, KernelFeatureMissing, Leaving.
+    /// PlaintextAfterReboot, KernelFeatureMissing, Leaving, Degraded.
     /// Present only if the group sets `spec.migration`: Migrated, Paused.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     #[schemars(schema_with = "conditions_schema")]
     pub conditions: Vec<Condition>,
+    /// What is wrong, with remedies. Absent with an earlier operator.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub health: Option<crate::v1alpha1::Health>,
     /// Selector, addresses and counts of the member pods.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub pods: Option<PodsStatus>,

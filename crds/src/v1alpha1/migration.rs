@@ -111,6 +111,10 @@ pub struct MigrationStatus {
     #[serde(default, skip_serializing_if = "Option::is_none")]
     #[schemars(length(max = 8192))]
     pub waiting_for: Option<String>,
+    /// Present if the migration waits for a decision: `Paused`, `RehearsalPassed` or
+    /// `RehearsalFailed`.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub waiting_reason: Option<WaitingReason>,
     /// The failure that is blocking the migration or that caused a rollback.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     #[schemars(length(max = 8192))]
@@ -135,6 +139,18 @@ pub struct MigrationStatus {
     pub unstable_pods: Vec<String>,
 }
 
+/// Why a migration waits for the user.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
+#[non_exhaustive]
+pub enum WaitingReason {
+    /// The group's `migration.mode` is `Paused`.
+    Paused,
+    /// A rehearsal has found no problem.
+    RehearsalPassed,
+    /// A rehearsal has found that something would break.
+    RehearsalFailed,
+}
+
 /// The progress of the traffic with one other namespace. It advances by itself once the cause is
 /// gone.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, KubeSchema)]
@@ -157,7 +173,7 @@ pub struct HeldBackNamespace {
 constructors! {
     Wave(namespaces: Vec<String>) {}
     MigrationStatus(step: MigrationStep, since_time: Time) {
-        from, waiting_for, failure, last_handled_retry, held_back, unstable_pods,
+        from, waiting_for, waiting_reason, failure, last_handled_retry, held_back, unstable_pods,
     }
     HeldBackNamespace(namespace: impl Into<String>, step: MigrationStep, since_time: Time) { cause }
 }

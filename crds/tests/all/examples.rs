@@ -8,9 +8,12 @@ use serde_json::{Value, json};
 fn list_yaml_files(directory: &Path) -> Vec<PathBuf> {
     let entries = std::fs::read_dir(directory).expect("a directory");
     let paths = entries.map(|entry| entry.expect("an entry").path());
-    let expand = |path: PathBuf| match path.is_dir() {
-        true => list_yaml_files(&path),
-        false => Vec::from_iter(path.extension().is_some_and(|end| end == "yaml").then_some(path)),
+    let expand = |path: PathBuf| {
+        if path.is_dir() {
+            list_yaml_files(&path)
+        } else {
+            Vec::from_iter(path.extension().is_some_and(|end| end == "yaml").then_some(path))
+        }
     };
     paths.flat_map(expand).collect()
 }

@@ -60,7 +60,8 @@ async fn update(client: &Client, old: &Value, new: &Value) -> kube::Result<()> {
     let created = api.create(&PostParams::default(), &stored).await;
     created.unwrap_or_else(|error| panic!("{old}: {error}"));
 
-    let (mut new, path) = (with_paused_annotation(new), format!("{}/{name}", collection_path(old)));
+    let mut new = with_paused_annotation(new);
+    let path = format!("{}/{name}", collection_path(old));
     let result = loop {
         let current = api.get(name).await.expect("the object");
         new["metadata"]["resourceVersion"] = json!(current.metadata.resource_version);

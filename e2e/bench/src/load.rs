@@ -15,7 +15,6 @@ pub mod fleet;
 pub mod growth;
 pub mod member;
 pub mod pods;
-mod ports;
 pub mod process;
 pub mod registrations;
 pub mod rekey;

@@ -5,7 +5,7 @@ use std::sync::Arc;
 use std::time::Instant;
 
 use crds::feed::FeedState;
-use gm_core::feed::{Relay, RelayOutput};
+use gm_feed::{Relay, RelayOutput};
 use operator_core::cluster::Object;
 use operator_core::cluster::node_agents::{compare_members, confirm_joining, has_left};
 use operator_core::feed::Subscriber;
@@ -55,7 +55,7 @@ impl Agent {
         self.members.clear();
     }
 
-    pub(crate) fn subscribe(&mut self, cx: &mut Context) -> Option<Subscription> {
+    pub(crate) fn subscribe(&mut self, uid: &str, cx: &mut Context) -> Option<Subscription> {
         if cx.now < self.worker_down_until {
             return None;
         }
@@ -66,7 +66,7 @@ impl Agent {
         });
         let (subscription, publication) = stream::open(None, cx.now);
         let id = cx.new_id();
-        relay.subscribe(id);
+        relay.subscribe(id, Some(uid.to_owned()));
         self.members.insert(id, publication);
         Some(subscription)
     }
@@ -139,7 +139,7 @@ impl World {
                 objects().filter_map(|object| {
                     if let Object::EndpointSlice(slice) = object { Some(&**slice) } else { None }
                 }),
-                &BTreeSet::from_iter(plain.map(|namespace| namespace.name.to_owned())),
+                &plain.map(|namespace| namespace.name.to_owned()).collect::<BTreeSet<_>>(),
             );
             relay.refresh_services(|state| catalog.refresh(state), cx.now, |_, _| {});
         }
@@ -165,12 +165,13 @@ impl World {
         };
         let view = index.view(cx.clock());
         let name = format!("node-{node}");
-        let mut pods = Vec::from_iter(
-            self.pods.iter_mut().filter(|pod| pod.node == node && pod.has_network()),
-        );
-        let running = Vec::from_iter(
-            pods.iter().filter(|pod| pod.kind == Kind::OnNode).map(|pod| pod.name.clone()),
-        );
+        let mut pods: Vec<_> =
+            self.pods.iter_mut().filter(|pod| pod.node == node && pod.has_network()).collect();
+        let running: Vec<_> = pods
+            .iter()
+            .filter(|pod| pod.kind == Kind::OnNode)
+            .map(|pod| pod.name.clone())
+            .collect();
         let (joining, unknown) = compare_members(&view, &name, &running);
         for pod in &mut pods {
             let current =

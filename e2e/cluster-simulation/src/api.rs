@@ -37,6 +37,7 @@ impl Api {
         match &mut object {
             Object::Pod(pod) => pod.metadata.resource_version = version,
             Object::Member(member) => member.metadata.resource_version = version,
+            Object::Group(group) => group.metadata.resource_version = version,
             _ => {}
         }
         self.log.push((object.key(), Some(object.clone())));

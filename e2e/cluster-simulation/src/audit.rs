@@ -1,53 +1,28 @@
-//! Counts traffic as members do, and checks the report's verdict against what was really sent.
+//! Reports traffic as members do, and checks the report's verdict against what was really sent.
 
-use std::net::IpAddr;
 use std::time::{Duration, Instant};
 
-use crds::feed::{CountedFlow, FlowDirection, Request, Treatment};
-use gm_core::feed::{CounterKind, FlowCounter};
+use crds::feed::{CountedFlow, Request, TrafficCounts};
+use gm_feed::FlowCounter;
 use operator_core::objects::labels;
+use operator_core::resources::deletion::admits_pods;
 use operator_core::traffic::verdict::{Answer, Judgement, judge};
 use operator_core::workload::Kind;
 
-use crate::kernel::{Kernel, Verdict};
-use crate::manifests::{GROUP_ID, PORT};
-use crate::pod::{Member, Phase};
+use crate::manifests::{BYPASSED_PORT, GROUP_ID};
+use crate::pod::{Member, Phase, Pod};
 use crate::user::State;
 use crate::{Invariant, TICK, Violation, World};
 
 /// Time by which a cut stream can delay counts, which then seem newer than they are.
 const MAX_DELAY_SECONDS: i64 = 20;
 
-impl Kernel {
-    fn count(
-        &mut self,
-        treatment: Treatment,
-        direction: FlowDirection,
-        peer: IpAddr,
-        now: Instant,
-    ) {
-        let flow =
-            CountedFlow { peer: Some(peer), ..CountedFlow::new(treatment, direction, 6, PORT) };
-        if self.rules.is_some() {
-            let (bytes, last) = self.counters.entry(flow).or_insert((0, now));
-            (*bytes, *last) = (*bytes + 100, now);
-        }
-    }
-}
-
 impl Member {
-    pub(crate) fn send_counts(&mut self, kernel: &Kernel, is_last: bool, now: Instant) {
-        let counters = kernel.counters.iter().map(|(flow, (bytes, last))| FlowCounter {
-            kind: CounterKind::Classified,
-            flow: flow.clone(),
-            bytes: *bytes,
-            idle_seconds: (now - *last).as_secs() as u32,
-        });
-        let explain = |flow: &mut CountedFlow| {
-            flow.peer_is_member = flow.treatment == Treatment::Exception
-                && (flow.peer).is_some_and(|peer| self.feed.step_with(peer).is_some());
-        };
-        (self.meter).record(counters.collect(), self.has_inherited_counters, now, explain);
+    pub(crate) fn send_counts(&mut self, counters: Vec<FlowCounter>, is_last: bool, now: Instant) {
+        let denies_outsiders =
+            self.feed.settings().is_some_and(|settings| settings.denies_outsiders);
+        let explain = |flow: &mut CountedFlow| self.feed.classify(flow, denies_outsiders);
+        self.meter.record(counters, self.has_inherited_counters, now, explain);
         if is_last {
             self.meter.finish();
         }
@@ -55,8 +30,8 @@ impl Member {
             && self.has_joined
             && self.feed.carries_counts(GROUP_ID)
         {
-            let messages = (self.meter).poll_messages(self.feed.configuration_stream(), now);
-            (messages.into_iter()).for_each(|counts| stream.send(Request::Traffic(counts)));
+            let messages = self.meter.poll_messages(self.feed.configuration_stream(), now);
+            messages.into_iter().for_each(|counts| stream.send(Request::Traffic(counts)));
         }
     }
 }
@@ -77,42 +52,14 @@ const UNHEALTHY: [Situation; 3] = [
 ];
 
 impl World {
-    /// Counts a packet from one pod to the owner of `to`.
-    pub(crate) fn count_packet(&mut self, from: usize, to: IpAddr, verdict: Verdict) {
-        let treatment = |kernel: &Kernel, peer, now| match verdict {
-            Verdict::Plaintext if kernel.knows_member(peer, now) => Treatment::Migrating,
-            Verdict::Plaintext => Treatment::Outsider,
-            _ => Treatment::Encrypted,
-        };
-        self.count_as(from, to, treatment);
-    }
-
-    fn count_as(
-        &mut self,
-        from: usize,
-        to: IpAddr,
-        treatment: impl Fn(&Kernel, IpAddr, Instant) -> Treatment,
-    ) {
-        let now = self.cx.now;
-        let source = self.pods[from].address;
-        let sender = &mut self.pods[from].kernel;
-        let sent = treatment(sender, to, now);
-        sender.count(sent, FlowDirection::Outbound, to, now);
-        let Some(owner) = self.find_owner(to) else {
-            return;
-        };
-        let receiver = &mut self.pods[owner].kernel;
-        let received = treatment(receiver, source, now);
-        let is_refused =
-            received == Treatment::Migrating && !receiver.accepts_plaintext(source, now);
-        if !is_refused {
-            receiver.count(received, FlowDirection::Inbound, source, now);
-        }
-        if sent != Treatment::Encrypted && self.is_in_scope(from) && self.is_in_scope(owner) {
+    /// Remembers an unencrypted packet that the verdicts of both pods must know of.
+    pub(crate) fn record_plaintext(&mut self, from: usize, to: usize, is_accepted: bool) {
+        if self.is_in_scope(from) && self.is_in_scope(to) {
             let time = self.cx.clock().seconds();
-            self.plaintext_in_scope.push((from, owner, time));
-            if !is_refused {
-                self.plaintext_in_scope.push((owner, from, time));
+            self.plaintext_in_scope.push((from, to, time));
+            // A pod that is still starting has no application to accept it.
+            if is_accepted && self.pods[to].phase == Phase::Running {
+                self.plaintext_in_scope.push((to, from, time));
             }
         }
     }
@@ -130,8 +77,41 @@ impl World {
         judge(member, self.cx.clock().seconds())
     }
 
+    /// The verdict does not cover a pod that has opted out by the time that the counts arrive, or
+    /// that no GroupMember selects any more.
+    fn forget_pods_that_leave(&mut self) {
+        let counted_until = |pod: &Pod| {
+            let delay =
+                (self.cx.now - pod.fresh_at + TrafficCounts::INTERVAL).as_secs().cast_signed();
+            self.cx.clock().seconds() - delay - MAX_DELAY_SECONDS
+        };
+        let members = self.pods.iter().filter(|pod| pod.member.is_some());
+        let Some(earliest) = members.map(counted_until).min() else {
+            return;
+        };
+        let first = self.plaintext_in_scope.partition_point(|(.., time)| *time < earliest);
+        let leading = self.operator.leader.as_ref().map(|leader| leader.replica);
+        let replica = leading.and_then(|index| self.operator.replicas[index].as_ref());
+        let leader = replica.map(|replica| replica.index.view(self.cx.clock()));
+        let has_left = |index: usize| {
+            let name = &self.pods[index].name;
+            let object = self.cx.api.pod(&name.namespace, &name.name);
+            let known = leader.as_ref().and_then(|view| view.pod(&name.namespace, &name.name));
+            object.is_some_and(|object| labels::has_opted_out(&object.metadata))
+                || known.is_some_and(|pod| pod.has_opted_out())
+                || !self.cx.api.group_member(&name.namespace).is_some_and(admits_pods)
+        };
+        let excluded = |(own, peer, time): &mut (usize, usize, i64)| {
+            *time >= counted_until(&self.pods[*own]) && has_left(*peer)
+        };
+        self.plaintext_in_scope.extract_if(first.., excluded).for_each(drop);
+    }
+
     pub(crate) fn check_verdicts(&mut self) {
-        if self.cx.elapsed().subsec_millis() != 0 {
+        self.forget_pods_that_leave();
+        // The operator cannot know that a watch lags, and corrects the verdict afterwards.
+        let lags = self.operator.leader.is_some() && !self.has_settled_leader();
+        if self.cx.elapsed().subsec_millis() != 0 || lags {
             return;
         }
         for namespace in 1..self.namespaces.len() {
@@ -143,7 +123,7 @@ impl World {
             };
             let period = since.0.as_second() + 1..until.0.as_second() - MAX_DELAY_SECONDS;
             let earlier =
-                (self.plaintext_in_scope).partition_point(|(.., time)| *time < period.start);
+                self.plaintext_in_scope.partition_point(|(.., time)| *time < period.start);
             let found = self.plaintext_in_scope[earlier..].iter().find(|(own, _, time)| {
                 self.pods[*own].namespace == namespace && period.contains(time)
             });
@@ -174,12 +154,15 @@ impl World {
         Ok(())
     }
 
-    pub(crate) fn run_audit(&mut self) -> Result<(), Violation> {
+    pub(crate) fn run_audit(&mut self, seed: u64) -> Result<(), Violation> {
         self.protect_all()?;
         self.run_for(70)?;
         (1..self.namespaces.len()).try_for_each(|index| self.expect(index, Answer::Yes))?;
-        let mut situations = Vec::from_iter((0..3).filter_map(|_| self.cx.rng.choice(HEALTHY)));
-        situations.extend(self.cx.rng.choice(UNHEALTHY));
+        // Three consecutive seeds have every situation.
+        let mut situations = HEALTHY.to_vec();
+        situations.remove(seed as usize % HEALTHY.len());
+        self.cx.rng.shuffle(&mut situations);
+        situations.push(UNHEALTHY[seed as usize % UNHEALTHY.len()]);
         for (name, start, expected) in situations {
             let mut pods = self.list_running();
             pods.retain(|pod| matches!(self.pods[*pod].kind, Kind::Sidecar | Kind::OnNode));
@@ -214,16 +197,15 @@ impl World {
     fn silence_member(&mut self, pod: usize) {
         let member = self.pods[pod].member.as_mut().expect("it runs");
         member.paused_until = self.cx.now + Duration::from_secs(170);
-        let result = (self.run_for(165))
-            .and_then(|()| self.expect(self.pods[pod].namespace, Answer::Unknown));
+        let result =
+            self.run_for(165).and_then(|()| self.expect(self.pods[pod].namespace, Answer::Unknown));
         self.cx.violation = result.err();
     }
 
     fn use_exception(&mut self, pod: usize) {
         let mut peers = self.list_running().into_iter();
         let peer = peers.find(|peer| *peer != pod && self.pods[*peer].kind != Kind::Outsider);
-        let to = self.pods[peer.expect("another member")].address;
-        self.count_as(pod, to, |_, _, _| Treatment::Exception);
+        self.try_connection(pod, peer.expect("another member"), BYPASSED_PORT);
     }
 
     /// The next pod gets past the webhook, and starts before a leader can make it join.

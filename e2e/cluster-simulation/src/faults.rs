@@ -2,18 +2,23 @@
 
 use std::time::Instant;
 
+use crds::v1alpha1::GroupMember;
+use crds::v1alpha1::MigrationStep::InboundOnly;
 use operator_core::cluster::ObjectKind;
 use operator_core::workload::Kind;
 
+use crate::key_server::EVICTED;
 use crate::manifests::{GROUP, NODES, SYSTEM};
 use crate::pod::Phase;
+use crate::user::Namespace;
 use crate::{Context, World};
 
 /// A fault gets the index of a running pod to aim at.
 type Fault = (&'static str, fn(&mut World, usize));
 
-const FAULTS: [Fault; 15] = [
+const FAULTS: [Fault; 18] = [
     ("a pod is deleted", World::replace_pod),
+    ("a pod will end as others stop encrypting", |world, pod| world.doomed.push(pod)),
     ("a watch lags", World::stall_watch),
     ("an operator replica stops", |world, _| {
         world.operator.stop_replica(world.cx.rng.usize(..2), false, &mut world.cx)
@@ -36,6 +41,12 @@ const FAULTS: [Fault; 15] = [
     ("the key servers replace all keys", |world, _| {
         world.cx.keys_activate_at = world.cx.after(20.0, 40.0)
     }),
+    ("the key servers lose their state", |world, _| world.cx.key_servers.lose_state()),
+    ("a member is evicted", |world, _| {
+        if world.cx.key_servers.is_open() {
+            world.cx.key_servers.evicted.insert(EVICTED.to_owned());
+        }
+    }),
 ];
 
 pub(crate) struct Schedule {
@@ -48,14 +59,14 @@ pub(crate) struct Schedule {
 
 impl Schedule {
     pub(crate) fn new(cx: &mut Context) -> Self {
-        let mut faults = Vec::from_iter(FAULTS.into_iter().filter(|_| cx.chance(0.4)));
+        let mut faults: Vec<_> = FAULTS.into_iter().filter(|_| cx.chance(0.4)).collect();
         faults.extend([FAULTS[0]; 2]);
-        Self {
-            faults,
-            max_interval_seconds: 10.0 + 50.0 * cx.rng.f64(),
-            next: cx.after(5.0, 20.0),
-            target: None,
+        let mut max_interval_seconds = 10.0 + 50.0 * cx.rng.f64();
+        if let Some(bug) = cx.bug {
+            faults = FAULTS.into_iter().filter(|(name, _)| bug.faults().contains(name)).collect();
+            max_interval_seconds /= 2.0;
         }
+        Self { faults, max_interval_seconds, next: cx.after(5.0, 20.0), target: None }
     }
 
     pub(crate) fn inject(&mut self, world: &mut World) {
@@ -89,6 +100,26 @@ impl World {
         let name = self.pods[pod].name.clone();
         if self.cx.is_api_up() {
             self.delete_pod(&name.namespace, &name.name);
+        }
+    }
+
+    /// Lets one update of the feed carry both a peer's end and the step `InboundOnly`.
+    pub(crate) fn end_doomed_pods(&mut self) {
+        let is_stopping = |namespace: &Namespace| {
+            let status = self.cx.api.group_member(namespace.name).and_then(GroupMember::migration);
+            status
+                .is_some_and(|status| status.step == InboundOnly && status.from > Some(InboundOnly))
+        };
+        if !self.cx.is_api_up() || !self.namespaces.iter().any(is_stopping) {
+            return;
+        }
+        for index in std::mem::take(&mut self.doomed) {
+            let pod = &mut self.pods[index];
+            if pod.phase == Phase::Running && pod.kind != Kind::Host {
+                pod.set_phase(Phase::Stopped, &self.cx);
+                pod.has_object = false;
+                self.cx.api.delete(ObjectKind::Pod, &pod.name.namespace, &pod.name.name);
+            }
         }
     }
 

@@ -53,7 +53,7 @@ impl World {
             Some(at) if at <= self.cx.now => {
                 let mut group = deleted.manifest.clone();
                 group.metadata.uid = Some(self.cx.new_id().to_string());
-                group.status.iter_mut().for_each(|status| status.admissions = Some(Vec::new()));
+                group.status = None;
                 self.cx.record("the group is applied again", "");
                 self.cx.api.put(Object::Group(Box::new(group)));
                 self.deleted_group = None;
@@ -167,7 +167,7 @@ impl World {
     fn delete_all_pods(&mut self, index: usize) {
         let namespace = self.namespaces[index].name;
         let pods = self.cx.api.pods(namespace);
-        for name in Vec::from_iter(pods.filter_map(|pod| pod.metadata.name.clone())) {
+        for name in pods.filter_map(|pod| pod.metadata.name.clone()).collect::<Vec<_>>() {
             self.delete_pod(namespace, &name);
         }
     }

@@ -4,15 +4,15 @@ use std::collections::BTreeSet;
 use std::time::Instant;
 
 use crds::feed::IDLE_TIMEOUT;
-use crds::feed::MigrationStep::{Bidirectional, InboundOnly};
+use crds::feed::MigrationStep::Bidirectional;
 use crds::v1alpha1::GroupMember;
 use operator_core::resources::group_member::pods::runs_member;
 use operator_core::workload::Kind;
 
-use crate::World;
 use crate::manifests::GROUP_ID;
 use crate::pod::{Phase, Pod};
 use crate::user::State;
+use crate::{InjectedBug, World};
 
 /// Time in which a change reaches every member if nothing is wrong.
 const PROPAGATION_SECONDS: u64 = 8;
@@ -23,6 +23,8 @@ pub enum Invariant {
     MigratedMeansNoPlaintext,
     /// A connection that was encrypted sends no plaintext until a migration step releases it.
     EncryptedFlowsStayEncrypted,
+    /// The roster encrypts every packet that the firewall would drop.
+    TablesAgree,
     /// A pod that ran unencrypted does not have to encrypt before its member was ever ready.
     JoiningLosesNothing,
     /// In a marked namespace, every new pod is a member until the namespace has left.
@@ -31,6 +33,8 @@ pub enum Invariant {
     OnlyTheUserTurnsEncryptionOff,
     /// A deleted group stays while a pod encrypts with its keys.
     GroupOutlivesItsPods,
+    /// Key servers that have lost their state admit no member before the recorded evictions are back.
+    EvictionsOutliveKeyServers,
     /// A pod starts only when the members that have confirmed it have its public key.
     KeysPrecedeTraffic,
     /// Members use a Service for as long as its pods would serve without getvpn.
@@ -39,6 +43,12 @@ pub enum Invariant {
     EndpointsFollowWithoutTheOperator,
     /// The report says yes only for a period without plaintext between pods in scope.
     YesMeansNoPlaintext,
+    /// A flow that keeps failing, although it would work without getvpn, is in its client's problems.
+    GreenMeansWorking,
+    /// `ProbesLost` appears only behind a firewall, and ends soon after it.
+    OpenPathsRaiseNoAlarm,
+    /// A NetworkPolicy accepts the peers that it selects, and no others.
+    PoliciesApply,
     /// Each situation of `audit.rs` has its verdict.
     VerdictsAreRight,
     /// The members of two linked sites are never so far apart that one drops the other's packets.
@@ -49,6 +59,27 @@ pub enum Invariant {
     SettingsDoOnlyWhatTheySay,
     /// After the faults, every command ends and all members agree.
     Converges,
+}
+
+impl InjectedBug {
+    /// Returns the invariants that are expected to detect this bug.
+    pub fn detected_by(self) -> &'static [Invariant] {
+        use InjectedBug::*;
+        match self {
+            MigratesUnreadyMembers => &[Invariant::JoiningLosesNothing],
+            NoFallbackEndpoints | NoGraceForNodes => &[Invariant::ServicesKeepTheirEndpoints],
+            SkipsForDeadNodes | SkipsForAnyMember | IgnoresUnreadyNodes => {
+                &[Invariant::MigratedMeansNoPlaintext, Invariant::JoiningLosesNothing]
+            }
+            IgnoresStaleEndpoints | ForgetsEarlierPods => &[Invariant::MigratedMeansNoPlaintext],
+            KeepsConnectionsToFormerMembers | KeepsConnectionsToLeavingMembers => {
+                &[Invariant::EncryptedFlowsStayEncrypted]
+            }
+            KeepsConnectionsAfterBlocks => {
+                &[Invariant::MigratedMeansNoPlaintext, Invariant::EncryptedFlowsStayEncrypted]
+            }
+        }
+    }
 }
 
 impl World {
@@ -71,9 +102,7 @@ impl World {
                 && !pod.kernel.has_been_ready
                 && !pod.is_abandoned
         }) {
-            if pod.kernel.enforced().is_some_and(|rules| rules.step > InboundOnly)
-                && !pod.has_keys(self.cx.now)
-            {
+            if pod.kernel.encrypts() && !pod.has_keys(self.cx.now) {
                 self.cx.fail(
                     Invariant::JoiningLosesNothing,
                     format!("{} must encrypt without keys", pod.name.name),
@@ -164,7 +193,8 @@ impl World {
             .then(|| (Invariant::EndpointsFollowWithoutTheOperator, format!("still uses {gone}")));
         }
         // The delayed heartbeats of a leader that now hangs restart the stream's timeout.
-        let reconnected = self.nodes[self.pods[client].node].link.get();
+        let resumed = self.pods[client].member.as_ref()?.paused_until;
+        let reconnected = self.nodes[self.pods[client].node].link.get().max(resumed);
         let has_found_leader = self
             .operator
             .leader
@@ -211,14 +241,15 @@ impl World {
         }
         let is_protected =
             |index: &usize| self.namespaces[self.pods[*index].namespace].state == State::Protected;
-        let members = Vec::from_iter(running.into_iter().filter(is_protected));
-        let addresses = BTreeSet::from_iter(members.iter().map(|index| self.pods[*index].address));
+        let members: Vec<_> = running.into_iter().filter(is_protected).collect();
+        let addresses: BTreeSet<_> =
+            members.iter().map(|index| self.pods[*index].address).collect();
         for &index in &members {
             let pod = &self.pods[index];
             let state = pod.member.as_ref().and_then(|member| member.feed.group_state(GROUP_ID));
             if !state.is_some_and(|state| {
                 !state.is_stale
-                    && &state.members - &BTreeSet::from_iter(state.steps.keys().copied())
+                    && &state.members - &state.steps.keys().copied().collect::<BTreeSet<_>>()
                         == addresses
             }) {
                 return Some(format!(

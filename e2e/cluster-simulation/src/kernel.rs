@@ -1,41 +1,34 @@
-//! A model of a pod's nftables rules and conntrack table. It follows `kernel/nftables/peers.rs` and
-//! `kernel/conntrack.rs` of the member.
+//! A pod's kernel: the member's real nftables rules in the tracer, and the pod's TCP connections.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeSet;
 use std::net::IpAddr;
+use std::sync::Arc;
 use std::time::Instant;
 
 use crds::announcements::AnnouncementStep;
 use crds::enrolment::WatchResponse;
-use crds::feed::CountedFlow;
-use crds::feed::MigrationStep::{Bidirectional, InboundOnly};
+use crds::feed::MigrationStep::{self, InboundOnly};
+use crds::feed::Verdict;
 use crds::member_config::network_policies::NetworkPolicies;
-use gm_core::feed::{
-    DesiredState, Inherited, LEARNED_MEMBER_TIMEOUT, MemberFeed, OpenConnection, Peer,
-};
 use gm_core::ip::flow::SocketPair;
+use gm_core::ip::protocol::TCP;
+use gm_feed::{FlowCounter, Inherited, MemberFeed, OpenConnection, Peer};
+use gm_firewall::Ruleset;
+use gm_firewall::layout::{ENCRYPTED_FLOW, NEW_OWNER_FLOW};
+use gm_firewall::roster_sets::RosterSets;
+use gm_firewall::rules::flow_sets::FlowSet;
+use gm_firewall::trace::Tracer;
 
 use crate::manifests::{GROUP_ID, parse};
 
 #[derive(Default)]
 pub(crate) struct Kernel {
-    /// It outlasts the member's process.
-    pub(crate) rules: Option<DesiredState>,
-    /// Whether a policy has made the rules take effect.
-    pub(crate) is_enforcing: bool,
+    /// It outlasts the member's process, and has no tables before the first policy.
+    pub(crate) tracer: Tracer,
     pub(crate) joins_inbound_only: bool,
     /// Whether any member of the pod has been ready.
     pub(crate) has_been_ready: bool,
-    learned: BTreeMap<IpAddr, Instant>,
     pub(crate) connections: Vec<Connection>,
-    /// The addresses that have exchanged packets with the pod.
-    pub(crate) peers: BTreeSet<IpAddr>,
-    /// When the pod last sent plaintext to each member.
-    pub(crate) plaintext: BTreeMap<IpAddr, Instant>,
-    /// When each outsider last connected. Only `settings.rs` records that.
-    pub(crate) outsiders: BTreeMap<IpAddr, Instant>,
-    /// The bytes of each flow, and the time of its last packet.
-    pub(crate) counters: BTreeMap<CountedFlow, (u64, Instant)>,
 }
 
 /// How a pod's kernel filters decrypted flows.
@@ -47,7 +40,7 @@ pub(crate) struct Filters {
 
 impl Filters {
     pub(crate) fn from_response(response: &WatchResponse) -> Self {
-        let settings = (response.feed.as_ref()).and_then(|feed| feed.announcements.as_ref());
+        let settings = response.feed.as_ref().and_then(|feed| feed.announcements.as_ref());
         Self {
             announcements: settings.map(|settings| settings.step),
             policies: parse(response.configuration["networkPolicies"].clone()),
@@ -58,139 +51,101 @@ impl Filters {
 /// One end of a TCP connection.
 pub(crate) struct Connection {
     pub(crate) pair: SocketPair,
-    pub(crate) is_marked_encrypted: bool,
-    pub(crate) is_with_new_owner: bool,
     pub(crate) history: History,
 }
 
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum Verdict {
-    Plaintext,
-    Encrypted,
-    Reset,
-}
-
 impl Kernel {
-    pub(crate) fn apply(&mut self, new: &DesiredState) {
-        let old = self.rules.replace(new.clone());
-        let releases_all =
-            new.step == InboundOnly && old.as_ref().is_none_or(|old| old.step != InboundOnly);
-        let mut released = BTreeSet::new();
-        let mut blocked = BTreeSet::new();
-        for (address, before, after) in old.unwrap_or_default().peers.diff(&new.peers) {
-            if before.is_some() && !matches!(after, Some(Peer::Member(_))) {
-                self.learned.remove(address);
-            }
-            match (before, after) {
-                (Some(Peer::Former), _) => {}
-                (None | Some(Peer::Released), Some(Peer::Former)) => _ = blocked.insert(*address),
-                (_, Some(Peer::Member(InboundOnly) | Peer::Released))
-                | (Some(Peer::Released), None) => _ = released.insert(*address),
-                _ => {}
-            }
+    pub(crate) fn ruleset(&self) -> Option<&Ruleset> {
+        self.tracer.ruleset()
+    }
+
+    /// Returns `None` until a policy has made the rules take effect.
+    pub(crate) fn step(&self) -> Option<MigrationStep> {
+        Some(self.ruleset()?.rules.pod.step)
+    }
+
+    pub(crate) fn encrypts(&self) -> bool {
+        self.step() > Some(InboundOnly)
+    }
+
+    pub(crate) fn peer(&self, address: IpAddr) -> Option<Peer> {
+        self.ruleset()?.elements.peers.get(&address).copied()
+    }
+
+    /// Brings the tables up to date with `feed`, if there are any.
+    pub(crate) fn follow(&mut self, feed: &MemberFeed) {
+        if let Some(ruleset) = self.ruleset().cloned() {
+            self.install(ruleset, feed);
         }
-        for connection in &mut self.connections {
-            connection.is_with_new_owner &= !blocked.contains(&connection.pair.destination.ip());
-            connection.is_marked_encrypted &=
-                !releases_all && !released.contains(&connection.pair.destination.ip());
+    }
+
+    pub(crate) fn install(&mut self, mut ruleset: Ruleset, feed: &MemberFeed) {
+        let (Some(desired), Some(settings)) = (feed.desired_state(), feed.settings()) else {
+            return;
+        };
+        let mut pod = ruleset.rules.pod.clone();
+        pod.set_settings(settings);
+        pod.follow(desired, &mut ruleset.elements);
+        if pod != ruleset.rules.pod {
+            Arc::make_mut(&mut ruleset.rules).pod = pod;
+        }
+        if self.ruleset() != Some(&ruleset) {
+            self.tracer.install(&ruleset);
         }
     }
 
     pub(crate) fn remove_rules(&mut self) {
-        let mut connections = std::mem::take(&mut self.connections);
         // `unprotect` has then skipped the member, which never saw the step `InboundOnly`.
-        let was_skipped = self.rules.as_ref().is_some_and(|rules| rules.step > InboundOnly);
-        for connection in &mut connections {
-            connection.is_marked_encrypted = false;
+        let was_skipped = self.encrypts();
+        for connection in &mut self.connections {
             connection.history.is_protected &= !was_skipped;
         }
-        *self = Self { connections, ..Self::default() };
+        self.tracer.uninstall();
+        self.joins_inbound_only = false;
+        self.has_been_ready = false;
     }
 
-    pub(crate) fn read_inherited(&self) -> Option<Inherited> {
-        let rules = self.rules.as_ref()?;
-        let protected = rules
-            .peers
-            .iter()
-            .filter(|(_, peer)| *peer >= Peer::Former && *peer != Peer::Member(InboundOnly));
+    pub(crate) fn read_inherited(&self, now: Instant) -> Option<Inherited> {
+        let mut sets = self.tracer.roster_sets(now);
+        let open = self.connections.iter().map(|connection| connection.pair);
         Some(Inherited {
-            protected: protected.map(|(address, _)| *address).collect(),
-            resets: (*rules.resets).clone(),
+            protected: sets.read_protected_addresses().ok()?,
+            resets: sets.read_resets(open).ok()?,
         })
     }
 
+    pub(crate) fn read_counters(&self, now: Instant) -> Vec<FlowCounter> {
+        self.tracer.roster_sets(now).read_counters(FlowSet::all()).unwrap_or_default()
+    }
+
+    /// Returns the addresses that have exchanged packets with the pod.
+    pub(crate) fn read_peers(&self, now: Instant) -> BTreeSet<IpAddr> {
+        let mut sets = self.tracer.roster_sets(now);
+        let mut peers = sets.read_peer_addresses().unwrap_or_default();
+        if self.step() == Some(MigrationStep::Bidirectional) {
+            let plaintext =
+                FlowSet::all().filter(|set| set.treatment.verdict() == Verdict::Plaintext);
+            let counters = sets.read_counters(plaintext).unwrap_or_default();
+            peers.extend(counters.iter().filter_map(|counter| counter.flow.peer));
+        }
+        peers
+    }
+
     pub(crate) fn list_connections(&self) -> Vec<OpenConnection> {
-        let describe = |connection: &Connection| OpenConnection {
-            on_wire: connection.pair,
-            is_with_new_owner: connection.is_with_new_owner && !connection.is_marked_encrypted,
+        let describe = |connection: &Connection| {
+            let mark = self.tracer.find_flow(TCP, connection.pair).map_or(0, |entry| entry.mark);
+            OpenConnection {
+                on_wire: connection.pair,
+                is_with_new_owner: mark & (NEW_OWNER_FLOW | ENCRYPTED_FLOW) == NEW_OWNER_FLOW,
+            }
         };
         self.connections.iter().map(describe).collect()
     }
 
-    pub(crate) fn enforced(&self) -> Option<&DesiredState> {
-        self.rules.as_ref().filter(|_| self.is_enforcing)
-    }
-
-    fn is_member(&self, rules: &DesiredState, address: IpAddr, now: Instant) -> bool {
-        matches!(rules.peers.get(&address), Some(Peer::Member(_)))
-            || self.learned.get(&address).is_some_and(|until| now < *until)
-    }
-
-    pub(crate) fn knows_member(&self, address: IpAddr, now: Instant) -> bool {
-        (self.rules.as_ref()).is_some_and(|rules| self.is_member(rules, address, now))
-    }
-
-    /// Decides how a packet leaves. `connection` is `None` for the first packet of a flow.
-    pub(crate) fn send(&mut self, to: IpAddr, connection: Option<usize>, now: Instant) -> Verdict {
-        let Some(rules) = self.enforced() else {
-            return Verdict::Plaintext;
-        };
-        let known = connection.map(|index| &self.connections[index]);
-        let peer = rules.peers.get(&to).copied();
-        let is_member = self.is_member(rules, to, now);
-        let is_new_at_stale_host = rules.is_stale_host && known.is_none();
-        let verdict = match known {
-            Some(known) if rules.resets.contains(&known.pair) => Verdict::Reset,
-            _ if rules.step == InboundOnly => Verdict::Plaintext,
-            Some(known) if known.is_marked_encrypted => Verdict::Encrypted,
-            _ if is_new_at_stale_host => Verdict::Encrypted,
-            _ if peer == Some(Peer::Member(InboundOnly)) => Verdict::Plaintext,
-            _ if is_member => Verdict::Encrypted,
-            Some(known) if known.is_with_new_owner => Verdict::Plaintext,
-            _ if peer == Some(Peer::Former) => Verdict::Encrypted,
-            _ => Verdict::Plaintext,
-        };
-        if is_member {
-            self.peers.insert(to);
-            match (verdict, connection) {
-                (Verdict::Plaintext, _) => _ = self.plaintext.insert(to, now),
-                (Verdict::Encrypted, Some(index)) => {
-                    self.connections[index].is_marked_encrypted = true
-                }
-                _ => {}
-            }
-        }
-        verdict
-    }
-
-    pub(crate) fn accepts_plaintext(&self, from: IpAddr, now: Instant) -> bool {
-        self.enforced().is_none_or(|rules| {
-            let is_migrating =
-                matches!(rules.peers.get(&from), Some(Peer::Member(step)) if *step < Bidirectional);
-            rules.step < Bidirectional || is_migrating || !self.is_member(rules, from, now)
-        })
-    }
-
-    /// Handles a packet that the member has decrypted. Returns whether its flow gets the mark.
-    pub(crate) fn receive_encrypted(&mut self, from: IpAddr, now: Instant) -> bool {
-        let Some(rules) = &self.rules else {
-            return false;
-        };
-        let peer = rules.peers.get(&from);
-        if !matches!(peer, Some(Peer::Member(_))) {
-            self.learned.insert(from, now + LEARNED_MEMBER_TIMEOUT);
-        }
-        rules.step > InboundOnly && peer != Some(&Peer::Member(InboundOnly))
+    /// Closes a connection, or ends an attempt.
+    pub(crate) fn close(&mut self, pair: SocketPair) {
+        self.connections.retain(|connection| connection.pair != pair);
+        self.tracer.forget_flow(TCP, pair);
     }
 }
 

@@ -126,7 +126,9 @@ impl World {
             if node.marks_pods_at.take().is_some() {
                 node.ready_since = now;
                 self.cx.api.put(manifests::node(index, true, &self.cx.clock().time()));
-                (self.pods.iter_mut().filter(|pod| pod.node == index))
+                self.pods
+                    .iter_mut()
+                    .filter(|pod| pod.node == index)
                     .for_each(|pod| pod.reported = None);
             }
             let is_running = now >= node.agent.down_until;
@@ -149,11 +151,10 @@ impl World {
         let is_free = |address: &IpAddr| {
             self.pods.iter().all(|pod| !pod.has_network() || pod.address != *address)
         };
-        let free = Vec::from_iter(
-            (1..=ADDRESSES_PER_NODE)
-                .map(|host| IpAddr::from([10, 1, node as u8, host]))
-                .filter(is_free),
-        );
+        let free: Vec<_> = (1..=ADDRESSES_PER_NODE)
+            .map(|host| IpAddr::from([10, 1, node as u8, host]))
+            .filter(is_free)
+            .collect();
         let pod = &mut self.pods[index];
         let object = cx
             .api
@@ -219,7 +220,11 @@ impl World {
         let has_empty_migration = self.namespaces.iter().enumerate().any(|(index, namespace)| {
             namespace.state == State::Protecting
                 && self.is_migrated(index)
-                && self.cx.api.pods(namespace.name).all(|pod| pod_ip_addresses(pod).is_empty())
+                && self.pods.iter().all(|pod| {
+                    let object = self.cx.api.pod(namespace.name, &pod.name.name);
+                    pod.is_abandoned
+                        || object.is_none_or(|object| pod_ip_addresses(object).is_empty())
+                })
         });
         for index in 0..self.pods.len() {
             if !self.pods[index].has_object {
@@ -232,7 +237,11 @@ impl World {
             let object = self.cx.api.pod(&pod.name.namespace, &pod.name.name);
             let is_deleted =
                 object.is_some_and(|object| object.metadata.deletion_timestamp.is_some());
-            pod.is_abandoned |= is_unready && is_deleted;
+            if is_unready && is_deleted {
+                pod.is_abandoned = true;
+                pod.is_abandoned_unencrypted |=
+                    !pod.kernel.encrypts() || !object.is_some_and(runs_member);
+            }
             pod.down_since.take_if(|_| is_informed);
             if is_fresh {
                 pod.fresh_at = self.cx.now;
@@ -271,8 +280,8 @@ impl World {
         let cx = &mut self.cx;
         let active =
             cx.api.pods(namespace.name).filter(|pod| pod.metadata.deletion_timestamp.is_none());
-        let ready =
-            Vec::from_iter((0..NODES).filter(|node| self.nodes[*node].marks_pods_at.is_none()));
+        let ready: Vec<_> =
+            (0..NODES).filter(|node| self.nodes[*node].marks_pods_at.is_none()).collect();
         if active.count() >= namespace.replicas || namespace.is_pruned {
             return;
         }
@@ -316,10 +325,9 @@ impl World {
         if self.cx.now >= self.endpoints.stalled_until && self.namespaces[index].replicas > 0 {
             let active =
                 self.cx.api.pods(name).filter(|pod| pod.metadata.deletion_timestamp.is_none());
-            let endpoints =
-                Vec::from_iter(active.filter_map(|pod| {
-                    Some((*pod_ip_addresses(pod).first()?, is_true(pod, "Ready")))
-                }));
+            let endpoints: Vec<_> = active
+                .filter_map(|pod| Some((*pod_ip_addresses(pod).first()?, is_true(pod, "Ready"))))
+                .collect();
             if *published != endpoints {
                 self.cx.trace(format_args!("the Service of {name} has {endpoints:?}"));
                 self.cx.api.put(manifests::endpoint_slice(name, &endpoints));

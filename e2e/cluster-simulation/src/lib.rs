@@ -1,21 +1,27 @@
 //! A deterministic simulation of a cluster. See `docs/explanation/simulation.md`.
 //!
-//! The operator's index, feeds and migrations, the agents' relays and the members' feeds are the
-//! production code. Kubernetes, the kernel, the key servers and the user are models.
+//! The operator's index, feeds and controllers, the agents' relays, and the members' feeds and
+//! nftables rules are the production code. Kubernetes, the key servers and the user are models.
 
 mod agent;
 mod api;
 mod audit;
+mod exceptions;
 mod faults;
 mod git;
+mod injected_bug;
 mod invariants;
 mod kernel;
+mod key_server;
 mod kubernetes;
 mod links;
 mod manifests;
 mod member;
+mod network;
 mod operator;
+mod paths;
 mod pod;
+mod policies;
 mod settings;
 mod stream;
 mod traffic;
@@ -30,11 +36,13 @@ use fastrand::Rng;
 use operator_core::cluster::{Now, Object};
 
 use api::Api;
+use key_server::KeyServers;
 use kubernetes::Node;
 use operator::Operator;
 use pod::Pod;
 use user::Namespace;
 
+pub use injected_bug::InjectedBug;
 pub use invariants::Invariant;
 pub use links::run_links;
 pub use settings::list_changed_fields;
@@ -69,6 +77,7 @@ struct Context {
     now: Instant,
     rng: Rng,
     api: Api,
+    key_servers: KeyServers,
     has_pair_keys: bool,
     /// Whether the group is in Git too. All its namespaces then are, and it has no host.
     is_group_in_git: bool,
@@ -78,6 +87,7 @@ struct Context {
     keys_activate_at: Instant,
     next_id: u64,
     coverage: Coverage,
+    bug: Option<InjectedBug>,
     is_traced: bool,
     violation: Option<Violation>,
 }
@@ -93,13 +103,26 @@ struct World {
     /// The SecurityAssociation while it is deleted, and when it is applied again.
     deleted_rules: Option<(Object, Instant)>,
     deleted_group: Option<git::DeletedGroup>,
+    /// The pods that are killed when a namespace next stops encrypting.
+    doomed: Vec<usize>,
     /// A pod that could count plaintext with another pod in scope, that pod, and the Unix time.
     plaintext_in_scope: Vec<(usize, usize, i64)>,
+    paths: paths::Paths,
 }
 
 /// Runs one seed. With `is_traced`, prints its events.
 pub fn run(seed: u64, is_traced: bool) -> Result<Coverage, Violation> {
+    run_with_bug(seed, None, is_traced)
+}
+
+/// Like [`run`], but a `bug` also chooses the faults.
+pub fn run_with_bug(
+    seed: u64,
+    bug: Option<InjectedBug>,
+    is_traced: bool,
+) -> Result<Coverage, Violation> {
     let mut world = World::new(seed, is_traced);
+    world.cx.bug = bug;
     let mut faults = faults::Schedule::new(&mut world.cx);
     while world.cx.elapsed() < FAULTS_END {
         faults.inject(&mut world);
@@ -123,7 +146,21 @@ pub fn run(seed: u64, is_traced: bool) -> Result<Coverage, Violation> {
 /// Like [`run`], but with one situation at a time, after which the report's verdict is known.
 pub fn run_audit(seed: u64, is_traced: bool) -> Result<Coverage, Violation> {
     let mut world = World::new(seed, is_traced);
-    world.run_audit()?;
+    world.run_audit(seed)?;
+    Ok(world.cx.coverage)
+}
+
+/// Like [`run`], but firewalls between the nodes of a protected cluster come and go.
+pub fn run_paths(seed: u64, is_traced: bool) -> Result<Coverage, Violation> {
+    let mut world = World::new(seed, is_traced);
+    world.run_paths(seed)?;
+    Ok(world.cx.coverage)
+}
+
+/// Like [`run`], but the members of a protected cluster enforce NetworkPolicies with selectors.
+pub fn run_policies(seed: u64, is_traced: bool) -> Result<Coverage, Violation> {
+    let mut world = World::new(seed, is_traced);
+    world.run_policies(seed)?;
     Ok(world.cx.coverage)
 }
 
@@ -146,7 +183,9 @@ impl World {
             pods: Vec::new(),
             deleted_rules: None,
             deleted_group: None,
+            doomed: Vec::new(),
             plaintext_in_scope: Vec::new(),
+            paths: paths::Paths::default(),
             namespaces,
             cx,
         }
@@ -165,6 +204,7 @@ impl World {
         self.record_exceptions();
         self.run_kubelets();
         self.run_operator();
+        self.end_doomed_pods();
         self.run_agents();
         self.run_members();
         self.send_traffic();
@@ -172,6 +212,7 @@ impl World {
         self.check_pruned_pods();
         self.check_services();
         self.check_verdicts();
+        self.check_problems();
         self.cx.violation.take().map_or(Ok(()), Err)
     }
 }
@@ -188,9 +229,11 @@ impl Context {
             must_filter: false,
             rng,
             api: Api::new(now),
+            key_servers: KeyServers::default(),
             keys_activate_at: now,
             next_id: 0,
             coverage: Coverage::new(),
+            bug: None,
             is_traced,
             violation: None,
         }

@@ -124,12 +124,12 @@ impl Site {
 
     fn subscribe(&mut self, id: u64, cx: &Context) {
         let subscriber = Subscriber::Sidecar { uid: id.to_string(), namespace: SYSTEM.to_owned() };
-        (self.feeds).subscribe(id, GROUP_KEY.to_string(), subscriber, false, cx.now);
-        (self.feeds).handle_request(id, Request::Join(JoinRequest::default()), cx.now);
+        self.feeds.subscribe(id, GROUP_KEY.to_string(), subscriber, false, cx.now);
+        self.feeds.handle_request(id, Request::Join(JoinRequest::default()), cx.now);
     }
 
     fn link(&self, other: usize) -> Option<&LinkStatus> {
-        (link::list(&self.group).iter()).find(|link| link.link.name == NAMES[other])
+        link::list(&self.group).iter().find(|link| link.link.name == NAMES[other])
     }
 
     fn step(&self, other: usize) -> Option<MigrationStep> {
@@ -137,7 +137,7 @@ impl Site {
     }
 
     fn declares(&self, other: usize) -> bool {
-        (self.group.spec.links.iter()).any(|link| link.name == NAMES[other])
+        self.group.spec.links.iter().any(|link| link.name == NAMES[other])
     }
 
     fn declare(&mut self, other: usize, is_declared: bool) {
@@ -172,14 +172,14 @@ impl Site {
             if !is_old && cx.chance(0.5) {
                 self.members[id].steps = steps;
             }
-            let links = (NAMES.iter().zip(self.members[id].steps)).filter_map(|(name, step)| {
+            let links = NAMES.iter().zip(self.members[id].steps).filter_map(|(name, step)| {
                 Some(((*name).to_owned(), LinkReport::new(step?, true)))
             });
             let report = TrafficReport {
                 links: (!is_old).then(|| links.collect()),
                 ..TrafficReport::default()
             };
-            (self.feeds).handle_request(id as u64, Request::Report(report), cx.now);
+            self.feeds.handle_request(id as u64, Request::Report(report), cx.now);
         }
     }
 
@@ -197,7 +197,7 @@ impl Site {
         let links = advance(&view, topic, &self.group, &certificates);
         self.group.status.get_or_insert_default().links = links;
         for other in 0..NAMES.len() {
-            let state = (self.link(other)).map(|link| build_site_state(&view, &self.group, link));
+            let state = self.link(other).map(|link| build_site_state(&view, &self.group, link));
             self.history[other].push_front(state.map(Arc::new));
             self.history[other].truncate(CONTACT_TIMEOUT / 2);
         }
@@ -253,7 +253,8 @@ pub fn run_links(seed: u64, is_traced: bool) -> Result<Coverage, Violation> {
         world.tick()?;
     }
     for (one, other) in PAIRS.into_iter().flat_map(|(a, b)| [(a, b), (b, a)]) {
-        let (site, link) = (&world.sites[one], world.sites[one].link(other));
+        let site = &world.sites[one];
+        let link = world.sites[one].link(other);
         let expected = site.declares(other).then_some(REASON_ESTABLISHED);
         if link.map(|link| link.reason.as_str()) != expected {
             world.cx.fail(Invariant::Converges, format!("{link:?}"));
@@ -265,12 +266,14 @@ pub fn run_links(seed: u64, is_traced: bool) -> Result<Coverage, Violation> {
 impl World {
     fn inject(&mut self) {
         let cx = &mut self.cx;
-        let (pair, until) = (cx.rng.usize(..3), cx.elapsed().as_secs() + cx.rng.u64(1..60));
+        let pair = cx.rng.usize(..3);
+        let until = cx.elapsed().as_secs() + cx.rng.u64(1..60);
         let (one, other) = match PAIRS[pair] {
             (first, second) if cx.rng.bool() => (second, first),
             ordered => ordered,
         };
-        let (site, detail) = (&mut self.sites[one], format!("{} {}", NAMES[one], NAMES[other]));
+        let site = &mut self.sites[one];
+        let detail = format!("{} {}", NAMES[one], NAMES[other]);
         match cx.rng.u32(..200) {
             0..8 => {
                 cx.record("a site declares a link", detail);
@@ -313,7 +316,8 @@ impl World {
             site.run_members(cx);
             site.reconcile(cx);
             for other in (0..3).filter(|other| site.step(*other) != before[*other]) {
-                let (from, to) = (NAMES[site.number], NAMES[other]);
+                let from = NAMES[site.number];
+                let to = NAMES[other];
                 cx.trace(format_args!("{from} to {to}: {:?}", site.step(other)));
             }
         }
@@ -331,23 +335,27 @@ impl World {
     }
 
     fn check(&mut self, pair: usize, one: usize, other: usize) {
-        let (site, peer) = (&self.sites[one], &self.sites[other]);
+        let site = &self.sites[one];
+        let peer = &self.sites[other];
         let describe = |detail: String| format!("{} and {}: {detail}", NAMES[one], NAMES[other]);
-        for (sender, receiver) in (site.members.iter())
+        for (sender, receiver) in site
+            .members
+            .iter()
             .flat_map(|sender| peer.members.iter().map(move |receiver| (sender, receiver)))
         {
             let steps = (sender.steps[other], receiver.steps[one]);
-            let is_lost = match steps.0 > Some(InboundOnly) {
-                true => steps.1.is_none(),
-                false => steps.1 == Some(Bidirectional),
+            let is_lost = if steps.0 > Some(InboundOnly) {
+                steps.1.is_none()
+            } else {
+                steps.1 == Some(Bidirectional)
             };
             if is_lost {
-                (self.cx).fail(Invariant::LinksLoseNothing, describe(format!("{steps:?}")));
+                self.cx.fail(Invariant::LinksLoseNothing, describe(format!("{steps:?}")));
             }
         }
         let is_established = |site: &Site, other| {
             site.declares(other)
-                && (site.link(other)).is_some_and(|link| link.reason == REASON_ESTABLISHED)
+                && site.link(other).is_some_and(|link| link.reason == REASON_ESTABLISHED)
         };
         let is_locked = &mut self.is_locked[pair];
         if !*is_locked && is_established(site, other) && is_established(peer, one) {
@@ -357,7 +365,7 @@ impl World {
         *is_locked &= site.declares(other) || peer.declares(one);
         if *is_locked && site.step(other) != Some(Bidirectional) {
             let detail = describe(format!("{:?}", site.step(other)));
-            (self.cx).fail(Invariant::OnlyTheUserTurnsEncryptionOff, detail);
+            self.cx.fail(Invariant::OnlyTheUserTurnsEncryptionOff, detail);
         }
         let is_old = |member: &Member| member.old_until > self.cx.elapsed().as_secs();
         if site.members.iter().any(is_old) && site.step(other).is_some() {

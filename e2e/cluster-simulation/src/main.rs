@@ -4,7 +4,10 @@ use std::process::ExitCode;
 use std::time::{Duration, Instant};
 
 use clap::Parser;
-use cluster_simulation::{Coverage, run, run_audit, run_links, run_settings};
+use cluster_simulation::{
+    Coverage, InjectedBug, run_audit, run_links, run_paths, run_policies, run_settings,
+    run_with_bug,
+};
 
 /// Runs a deterministic simulation of the operator, node agents and members for each seed.
 #[derive(Parser)]
@@ -30,6 +33,15 @@ struct Arguments {
     /// Instead of faults, set and remove each optional field
     #[arg(long, conflicts_with_all = ["audit", "links"])]
     settings: bool,
+    /// Block encrypted packets between nodes, and check the lists of problems
+    #[arg(long, conflicts_with_all = ["audit", "links", "settings"])]
+    paths: bool,
+    /// Enforce NetworkPolicies with selectors, and edit them
+    #[arg(long, conflicts_with_all = ["audit", "links", "settings", "paths"])]
+    policies: bool,
+    /// Inject a bug, to see whether the simulation finds it
+    #[arg(long, conflicts_with_all = ["audit", "links", "settings", "paths", "policies"])]
+    bug: Option<InjectedBug>,
     /// Print each event
     #[arg(long)]
     trace: bool,
@@ -44,11 +56,16 @@ fn main() -> ExitCode {
         None => seed - first < arguments.count,
     };
     println!("starting at seed {first}");
-    let (run, flag): (fn(_, _) -> _, _) = match arguments {
-        Arguments { audit: true, .. } => (run_audit, " --audit"),
-        Arguments { links: true, .. } => (run_links, " --links"),
-        Arguments { settings: true, .. } => (run_settings, " --settings"),
-        _ => (run, ""),
+    let (run, flag): (&dyn Fn(_, _) -> _, _) = match arguments {
+        Arguments { audit: true, .. } => (&run_audit, " --audit".to_owned()),
+        Arguments { links: true, .. } => (&run_links, " --links".to_owned()),
+        Arguments { settings: true, .. } => (&run_settings, " --settings".to_owned()),
+        Arguments { paths: true, .. } => (&run_paths, " --paths".to_owned()),
+        Arguments { policies: true, .. } => (&run_policies, " --policies".to_owned()),
+        Arguments { bug, .. } => (
+            &move |seed, is_traced| run_with_bug(seed, bug, is_traced),
+            bug.map_or_else(String::new, |bug| format!(" --bug {bug:?}")),
+        ),
     };
     let mut total = Coverage::new();
     let mut passed = 0;

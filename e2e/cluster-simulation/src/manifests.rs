@@ -20,6 +20,7 @@ pub(crate) const GROUP_MEMBER: &str = "protected";
 pub(crate) const HOST_ADDRESS: [u8; 4] = [192, 0, 2, 50];
 pub(crate) const NODES: usize = 3;
 pub(crate) const PORT: u16 = 80;
+pub(crate) const BYPASSED_PORT: u16 = 9000;
 
 pub(crate) fn parse<T: DeserializeOwned>(object: Value) -> T {
     serde_json::from_value(object).expect("a valid object")
@@ -148,7 +149,7 @@ pub(crate) fn endpoint_slice(namespace: &str, endpoints: &[(IpAddr, bool)]) -> O
     });
     Object::EndpointSlice(parse(json!({
         "metadata": { "namespace": namespace, "name": "web", "labels": labels },
-        "addressType": "IPv4", "ports": [{ "port": PORT, "protocol": "TCP" }], "endpoints": Vec::from_iter(endpoints),
+        "addressType": "IPv4", "ports": [{ "port": PORT, "protocol": "TCP" }], "endpoints": endpoints.collect::<Vec<_>>(),
     })))
 }
 

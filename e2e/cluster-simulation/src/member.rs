@@ -5,24 +5,56 @@ use std::time::Duration;
 
 use crds::enrolment::{GroupReport, MemberReport};
 use crds::feed::{FeedState, JoinRequest, Request, Response, Update};
+use crds::pod::HELLO_PORT;
+use gm_core::ip::flow::SocketPair;
+use gm_core::ip::protocol::TCP;
 use gm_core::member::traffic_plan::{FlowAction, KernelPolicyEntry, RuleOrigin, TrafficPlan};
 use gm_core::spd::{AddressRange, Selector};
+use gm_firewall::layout::Mark;
+use gm_firewall::trace::{Fate, Origin, packets};
+use gm_firewall::{Firewall, Rules};
 use operator_core::cluster::ReportSource;
 use operator_core::feed::Subscriber;
 use operator_core::workload::Kind;
 
-use crate::manifests::GROUP_ID;
-use crate::pod::Phase;
-use crate::{World, stream};
+use crate::manifests::{BYPASSED_PORT, GROUP_ID};
+use crate::network::INTERFACE;
+use crate::pod::{Phase, Pod};
+use crate::{World, injected_bug, stream};
 
+/// Returns a policy that encrypts between members, except for [`BYPASSED_PORT`].
 fn between_members() -> TrafficPlan {
     let members = AddressRange::from_network(crds::policy::MEMBERS[0]);
-    let entry = KernelPolicyEntry {
-        origin: RuleOrigin::Group(GROUP_ID),
-        treatment: FlowAction::Protect { outbound: true, inbound: true },
-        selector: Selector::from_address_ranges(members, members),
+    let bypassed = Selector {
+        protocol: Some(TCP),
+        destination_ports: BYPASSED_PORT..=BYPASSED_PORT,
+        ..Selector::from_address_ranges(AddressRange::ANY_V4, AddressRange::ANY_V4)
     };
-    TrafficPlan { entries: vec![entry], ..TrafficPlan::default() }
+    let protect = FlowAction::Protect { outbound: true, inbound: true };
+    let entries = [
+        (RuleOrigin::Local, FlowAction::Plaintext, bypassed.reversed()),
+        (RuleOrigin::Local, FlowAction::Plaintext, bypassed),
+        (RuleOrigin::Group(GROUP_ID), protect, Selector::from_address_ranges(members, members)),
+    ];
+    let entries = entries.map(|(origin, treatment, selector)| KernelPolicyEntry {
+        origin,
+        treatment,
+        selector,
+    });
+    TrafficPlan { entries: entries.into(), ..TrafficPlan::default() }
+}
+
+impl Pod {
+    /// Returns the rules of the pod's member, before it adds what follows from the feed.
+    fn build_rules(&self) -> Rules {
+        let mut firewall =
+            Firewall::new("pod", &[INTERFACE.to_owned()], "getvpn0", Mark::own(None), 848);
+        firewall.is_pod = self.kind != Kind::Host;
+        firewall.redirect = firewall.is_pod.then(|| INTERFACE.to_owned());
+        firewall.restrict_mark_to_ports = (self.kind == Kind::OnNode).then(|| [848].into());
+        firewall.uplinks.subnets = vec![self.address.into()];
+        Rules::new(firewall, between_members())
+    }
 }
 
 impl World {
@@ -55,7 +87,7 @@ impl World {
             && cx.chance(0.5)
             && let Some(index) = self.operator.any_index(cx)
         {
-            pod.configure(index, cx);
+            pod.configure(index, false, cx);
         }
         let is_ready = pod.is_member_ready(cx.now);
         pod.kernel.has_been_ready |= is_ready;
@@ -81,7 +113,7 @@ impl World {
             };
             let filtered = (report.announcements, report.applies_network_policies);
             replica.index.record_report(&pod.name, report, ReportSource::Feed, cx.now);
-            let reads = pod.configure(&replica.index, cx);
+            let reads = pod.configure(&replica.index, true, cx);
             // The member reports again as soon as it has applied a new configuration.
             let is_reported =
                 filtered == (pod.filters.announcements, pod.filters.policies.is_some());
@@ -98,15 +130,20 @@ impl World {
                 cx.now,
             );
         }
+        if pod.saved_settings.is_some() {
+            member.feed.set_network_policies(pod.filters.policies.clone(), cx.now);
+        }
         pod.saved_settings.is_some()
     }
 
     fn follow_feed(&mut self, index: usize) {
+        let unblocked = self.list_unblocked_addresses();
         let cx = &mut self.cx;
         let pod = &mut self.pods[index];
         let node = &mut self.nodes[pod.node];
         let is_ready = pod.is_member_ready(cx.now);
         let public_key = Some(pod.public_key());
+        let first_rules = pod.kernel.ruleset().is_none().then(|| pod.build_rules());
         let member = pod.member.as_mut().expect("it runs");
         if member.stream.is_none() && member.next_connect <= cx.now {
             member.next_connect = cx.after(0.1, 2.0);
@@ -115,7 +152,7 @@ impl World {
                 namespace: pod.name.namespace.clone(),
             };
             member.stream = match pod.kind {
-                Kind::OnNode => node.agent.subscribe(cx),
+                Kind::OnNode => node.agent.subscribe(&pod.name.uid, cx),
                 _ => self.operator.subscribe(subscriber, &node.link, cx),
             };
         }
@@ -128,26 +165,37 @@ impl World {
             member.has_joined = false;
         }
         for response in received.iter().flatten().filter_map(stream::decode) {
-            let response = response.with_known_keys(member.feed.group_state(GROUP_ID));
+            let known = member.feed.group_state(GROUP_ID);
+            let mut response = response.with_known_keys(known).with_known_peer_lists(known);
+            // To an earlier release, the fields are unknown.
+            if let Response::Update(update) = &mut response
+                && pod.is_of_earlier_release
+            {
+                update.add.peer_lists.clear();
+                update.remove.peer_lists.clear();
+            }
+            injected_bug::unblock(&mut response, &unblocked);
             member.unacknowledged +=
                 usize::from(member.feed.handle_response(GROUP_ID, response, cx.now));
-            member.publish(&mut pod.kernel);
+            pod.kernel.follow(&member.feed);
             pod.kernel.observe_roster(&member.feed);
         }
         if member.feed.desired_state().is_none() && member.feed.is_synchronized() {
-            member.feed.start(FeedState::default(), pod.kernel.read_inherited(), cx.now);
+            member.feed.start(FeedState::default(), pod.kernel.read_inherited(cx.now), cx.now);
         }
         if member.feed.desired_state().is_some()
             && !member.has_policy
             && member.registers_at <= cx.now
-            && cx.api.group().is_some()
+            && cx.key_servers.is_open()
         {
             member.feed.prepare_policy(&between_members(), cx.now);
             member.flush(&mut pod.kernel, is_ready, cx.now);
             member.feed.finish_policy(&between_members(), cx.now);
             member.has_policy = true;
             member.keys_from = Some(cx.keys_activate_at.max(cx.now));
-            pod.kernel.is_enforcing = true;
+            if let Some(rules) = first_rules {
+                pod.kernel.install(rules.into(), &member.feed);
+            }
             pod.kernel.observe_roster(&member.feed);
             cx.trace(format_args!("{} has registered", pod.name.name));
         }
@@ -194,11 +242,15 @@ impl World {
                 member.reset_connections(&vacated, &mut pod.kernel);
             }
             let open = pod.kernel.connections.iter().map(|connection| connection.pair);
-            probes = member.feed.start_probe_round(pod.kernel.peers.clone(), &open.collect());
+            let peers = if member.feed.is_migrating() {
+                pod.kernel.read_peers(now)
+            } else {
+                Default::default()
+            };
+            probes = member.feed.start_probe_round(peers, &open.collect(), now);
             probes.retain(|_| member.feed.should_exchange_probes());
             if is_due || member.feed.is_migrating() {
                 member.update_report(&pod.kernel, is_ready, member.feed.is_migrating(), now);
-                member.send_counts(&pod.kernel, false, now);
             }
         }
         let from = pod.address;
@@ -207,7 +259,11 @@ impl World {
             if let Some(peer) = self.find_owner(to).filter(|peer| {
                 self.pods[*peer].member.as_ref().is_some_and(|member| member.has_policy)
             }) {
-                self.pods[peer].kernel.receive_encrypted(from, now);
+                let hello = SocketPair {
+                    source: (from, HELLO_PORT).into(),
+                    destination: (to, HELLO_PORT).into(),
+                };
+                self.trace(peer, &packets::udp(hello, b""), Origin::Decrypted);
                 self.cx.record("a hello arrives", format_args!("from {from} at {to}"));
             }
         }
@@ -215,13 +271,25 @@ impl World {
             let responds = |peer: &usize| {
                 let feed = self.pods[*peer].member.as_ref().map(|member| &member.feed);
                 self.can_decrypt(index, *peer)
+                    && !self.is_blocked(index, *peer)
                     && feed.is_some_and(|feed| {
                         feed.should_exchange_probes() && feed.step_with(from).is_some()
                     })
             };
-            let mut port = self.find_owner(to).filter(responds).map(|_| port);
+            let responder = self.find_owner(to).filter(responds).filter(|peer| {
+                let request = SocketPair {
+                    source: (from, HELLO_PORT).into(),
+                    destination: (to, HELLO_PORT).into(),
+                };
+                [(*peer, request), (index, request.reversed())].into_iter().all(|(pod, sockets)| {
+                    let probe = packets::udp(sockets, b"probe");
+                    self.trace(pod, &probe, Origin::Decrypted) == Fate::Delivered
+                })
+            });
+            responder.into_iter().for_each(|peer| self.record_exchange(index, peer));
+            let mut port = responder.map(|_| port);
             while let Some(member) = self.pods[index].member.as_mut().filter(|_| port.is_some()) {
-                port = member.feed.handle_probe_response(to, port);
+                port = member.feed.handle_probe_response(to, port, now);
             }
         }
     }

@@ -35,6 +35,8 @@ pub(crate) struct Operator {
     pub(crate) last_led: Instant,
     /// [`Replica::seen`] of the replica that last led.
     pub(crate) seen_by_leader: Rc<RefCell<BTreeSet<String>>>,
+    /// The same of the replica that led before it.
+    pub(crate) seen_by_previous_leader: Option<Rc<RefCell<BTreeSet<String>>>>,
 }
 
 pub(crate) struct Replica {
@@ -89,7 +91,7 @@ impl Replica {
             Object::Pod(pod) if runs_member(pod) && !is_finished(pod) => Some(pod.metadata.clone()),
             _ => None,
         });
-        let has_members = has_observed(&self.index.view(cx.clock()), &Vec::from_iter(members));
+        let has_members = has_observed(&self.index.view(cx.clock()), &members.collect::<Vec<_>>());
         for watch in &mut self.watches {
             if matches!(
                 watch.kind,
@@ -123,7 +125,7 @@ impl Replica {
                     cx.api.log[position..].iter().filter(|(key, _)| key.0 == kind)
                 {
                     match object {
-                        Some(object) => self.apply(object, cx.now),
+                        Some(object) => self.apply(cx.distort(object), cx.now),
                         None => {
                             self.members.retain(|other, _| {
                                 kind != ObjectKind::Member || other != namespace
@@ -142,14 +144,14 @@ impl Replica {
                 cx.api.objects.iter().filter(|(key, _)| key.0 == kind)
             {
                 listed.insert((namespace.clone(), name.clone()));
-                self.apply(object, cx.now);
+                self.apply(cx.distort(object), cx.now);
             }
             self.index.finish_list(kind, None, &listed, cx.now);
         }
     }
 
-    fn apply(&mut self, object: &Object, now: Instant) {
-        match object {
+    fn apply(&mut self, object: Object, now: Instant) {
+        match &object {
             Object::Member(member) => drop(self.members.insert(object.key().1, (**member).clone())),
             Object::Pod(pod) if !is_finished(pod) && !pod_ip_addresses(pod).is_empty() => {
                 self.seen.borrow_mut().extend(pod.metadata.uid.clone())
@@ -157,7 +159,7 @@ impl Replica {
             Object::Group(group) => self.group = Some((**group).clone()),
             _ => {}
         }
-        self.index.apply(object.clone(), now);
+        self.index.apply(object, now);
     }
 }
 
@@ -171,6 +173,7 @@ impl Operator {
             elect_at: cx.now,
             last_led: cx.now,
             seen_by_leader: Rc::default(),
+            seen_by_previous_leader: None,
         }
     }
 
@@ -185,7 +188,7 @@ impl Operator {
 
     /// Returns the index of any replica behind the operator's Service.
     pub(crate) fn any_index(&self, cx: &mut Context) -> Option<&Index> {
-        let running = Vec::from_iter(self.replicas.iter().flatten());
+        let running: Vec<_> = self.replicas.iter().flatten().collect();
         cx.rng.choice(running).map(|replica| &replica.index)
     }
 
@@ -234,12 +237,16 @@ impl World {
         };
         let replica = self.operator.replicas[leader.replica].as_mut().expect("the leader runs");
         self.operator.last_led = cx.now;
-        self.operator.seen_by_leader = Rc::clone(&replica.seen);
+        let previous =
+            std::mem::replace(&mut self.operator.seen_by_leader, Rc::clone(&replica.seen));
+        if !Rc::ptr_eq(&previous, &replica.seen) {
+            self.operator.seen_by_previous_leader = Some(previous);
+        }
         leader.serve_feeds(&mut replica.index, cx);
         if !cx.is_api_up() {
             return;
         }
-        if leader.is_group_due(cx) {
+        if leader.is_group_due(replica, cx) {
             let identities = self
                 .pods
                 .iter()

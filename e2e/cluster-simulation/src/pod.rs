@@ -1,24 +1,24 @@
 //! A pod or the host, and the process of its member.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeSet;
 use std::net::IpAddr;
 use std::sync::Arc;
 use std::time::Instant;
 
-use crds::feed::{
-    ExposureReason, FeedState, Flow, FlowDirection, MigrationStep, SubscriptionSettings,
-};
+use crds::feed::{FeedState, MigrationStep, SubscriptionSettings};
 use crds::node_member::PodName;
 use crds::pair_keys::PublicKey;
-use gm_core::feed::{Action, Flush, MemberFeed, Observation, PodInfo, TrafficMeter};
+use gm_feed::{Action, Flush, MemberFeed, Observation, PodInfo, TrafficMeter};
+use gm_firewall::roster_sets::select_exposed;
 use operator_core::cluster::configuration::{Caller, build_for_host, build_for_pod};
 use operator_core::cluster::{Index, Reads};
 use operator_core::resources::host;
 use operator_core::workload::{Kind, Workload};
 
 use crate::Context;
+use crate::injected_bug::MemberBug;
 use crate::kernel::{Filters, Kernel};
-use crate::manifests::{GROUP_ID, PORT, SYSTEM};
+use crate::manifests::{GROUP_ID, SYSTEM};
 use crate::stream::Subscription;
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -41,6 +41,8 @@ pub(crate) struct Pod {
     pub(crate) kind: Kind,
     /// Whether it got its member while it ran.
     pub(crate) has_joined_running: bool,
+    /// Whether its member knows no peer lists, as those of version 0.4.
+    pub(crate) is_of_earlier_release: bool,
     pub(crate) member: Option<Member>,
     /// What a member restarts from.
     pub(crate) saved_settings: Option<SubscriptionSettings>,
@@ -50,6 +52,8 @@ pub(crate) struct Pod {
     pub(crate) serves_since: Option<Instant>,
     /// Whether it was being deleted while its node was not ready. No migration waits for it then.
     pub(crate) is_abandoned: bool,
+    /// Whether it did not encrypt then, or `unprotect` has removed it from the group since.
+    pub(crate) is_abandoned_unencrypted: bool,
     /// Whether it has been silent for so long that other migrations have stopped waiting for it.
     pub(crate) was_skipped: bool,
     /// When its member was restarted, until it has caught up with the feed.
@@ -84,12 +88,15 @@ pub(crate) struct Member {
     pub(crate) watch: Option<(Instant, Reads, bool)>,
     pub(crate) next_tick: Instant,
     pub(crate) ticks: u32,
+    pub(crate) heard: BTreeSet<IpAddr>,
     pub(crate) meter: TrafficMeter,
     pub(crate) has_inherited_counters: bool,
+    pub(crate) bug: MemberBug,
 }
 
 impl Pod {
     pub(crate) fn new(name: PodName, namespace: usize, node: usize, cx: &mut Context) -> Self {
+        let is_of_earlier_release = name.uid.bytes().last().is_some_and(|digit| digit % 4 == 0);
         Self {
             name,
             namespace,
@@ -99,12 +106,14 @@ impl Pod {
             phase_since: cx.now,
             kind: Kind::Outsider,
             has_joined_running: false,
+            is_of_earlier_release,
             member: None,
             saved_settings: None,
             kernel: Kernel::default(),
             filters: Filters::default(),
             serves_since: None,
             is_abandoned: false,
+            is_abandoned_unencrypted: false,
             was_skipped: false,
             has_lost_address: false,
             down_since: None,
@@ -135,12 +144,12 @@ impl Pod {
     /// Ends the member's process as SIGTERM does.
     pub(crate) fn stop_member(&mut self, now: Instant) {
         if let Some(mut member) = self.member.take().filter(|member| member.paused_until <= now) {
-            member.send_counts(&self.kernel, true, now);
+            member.send_counts(self.kernel.read_counters(now), true, now);
         }
     }
 
     pub(crate) fn denies_outsiders(&self) -> bool {
-        (self.saved_settings.as_ref()).is_some_and(|settings| settings.denies_outsiders)
+        self.saved_settings.as_ref().is_some_and(|settings| settings.denies_outsiders)
     }
 
     pub(crate) fn public_key(&self) -> PublicKey {
@@ -164,14 +173,15 @@ impl Pod {
     /// Replaces the member's process, or starts the first.
     pub(crate) fn start_member(&mut self, at: Instant, cx: &mut Context) {
         let old = self.member.take();
-        let journal = old.as_ref().and_then(|old| {
-            old.feed.group_state(GROUP_ID).cloned().or_else(|| old.journal.clone())
-        });
+        let journal = old
+            .as_ref()
+            .and_then(|old| old.feed.to_snapshot(GROUP_ID).or_else(|| old.journal.clone()));
         let info = PodInfo {
             name: self.name.to_string(),
-            is_joining: (self.kernel.enforced()).map_or(self.kernel.joins_inbound_only, |rules| {
-                rules.step == MigrationStep::InboundOnly
-            }),
+            is_joining: match self.kernel.step() {
+                Some(step) => step == MigrationStep::InboundOnly,
+                None => self.kernel.joins_inbound_only,
+            },
             has_started: self.kernel.has_been_ready,
         };
         self.member = Some(Member {
@@ -189,12 +199,14 @@ impl Pod {
             watch: None,
             next_tick: at,
             ticks: 0,
+            heard: BTreeSet::new(),
             meter: TrafficMeter::default(),
-            has_inherited_counters: self.kernel.rules.is_some(),
+            has_inherited_counters: self.kernel.ruleset().is_some(),
+            bug: MemberBug::new(cx.bug),
         });
     }
 
-    pub(crate) fn configure(&mut self, index: &Index, cx: &Context) -> Reads {
+    pub(crate) fn configure(&mut self, index: &Index, is_on_feed: bool, cx: &Context) -> Reads {
         let view = index.view(cx.clock());
         let result = match self.kind {
             Kind::Host => cx
@@ -213,6 +225,7 @@ impl Pod {
                     follows_feed: true,
                     supports_pair_keys: true,
                     supports_links: true,
+                    supports_peer_lists: is_on_feed && !self.is_of_earlier_release,
                 };
                 caller.reload(&view);
                 build_for_pod(
@@ -232,42 +245,37 @@ impl Pod {
 }
 
 impl Member {
-    /// Passes the desired state to the kernel, as the member does after every change.
-    pub(crate) fn publish(&self, kernel: &mut Kernel) {
-        if let Some(desired) =
-            self.feed.desired_state().filter(|desired| kernel.rules.as_ref() != Some(desired))
-        {
-            kernel.apply(desired);
-        }
-    }
-
     pub(crate) fn flush(&mut self, kernel: &mut Kernel, is_ready: bool, now: Instant) {
         let mut flush = Flush::default();
-        self.publish(kernel);
+        kernel.follow(&self.feed);
         while let Some(action) = self.feed.next_action(&mut flush) {
             match action {
                 Action::ListConnections(vacated) => self.reset_connections(&vacated, kernel),
                 Action::ForgetFlows(reused) => {
-                    let forgotten = kernel
-                        .connections
-                        .iter_mut()
-                        .filter(|connection| reused.contains(&connection.pair.destination.ip()));
-                    forgotten.for_each(|connection| connection.is_marked_encrypted = false);
+                    kernel.tracer.forget_flows(|entry| entry.is_encrypted_with(&reused))
+                }
+                Action::FindConnections(frontends) => {
+                    let mut open = kernel.connections.iter();
+                    let is_found = open.any(|open| frontends.contains(&open.pair.destination.ip()));
+                    self.feed.handle_found_connections(&frontends, is_found);
                 }
                 Action::Report => self.update_report(kernel, is_ready, true, now),
                 Action::AwaitKernel | Action::AdoptConnections | Action::SendKeepalives => {}
             }
-            self.publish(kernel);
+            kernel.follow(&self.feed);
         }
+        self.bug.observe(kernel);
     }
 
     pub(crate) fn reset_connections(&mut self, vacated: &BTreeSet<IpAddr>, kernel: &mut Kernel) {
-        self.feed.handle_connections(vacated, Some(&kernel.list_connections()));
+        let mut open = kernel.list_connections();
+        open.retain(|connection| !self.bug.overlooks(connection, &self.feed));
+        self.feed.handle_connections(vacated, Some(&open));
         // Only the rules that the kernel already has reset a connection that is woken up.
-        if let Some(rules) = &kernel.rules {
-            kernel.connections.retain(|connection| !rules.resets.contains(&connection.pair));
+        if let Some(resets) = kernel.ruleset().map(|ruleset| Arc::clone(&ruleset.elements.resets)) {
+            resets.iter().for_each(|pair| kernel.close(*pair));
         }
-        self.publish(kernel);
+        kernel.follow(&self.feed);
     }
 
     pub(crate) fn update_report(
@@ -277,23 +285,19 @@ impl Member {
         force: bool,
         now: Instant,
     ) {
-        let list = |reason, direction, last_packets: &BTreeMap<IpAddr, Instant>| {
-            Vec::from_iter(last_packets.iter().map(|(peer, at)| {
-                let idle_seconds = now.duration_since(*at).as_secs() as u32;
-                (Flow::new(reason, direction, *peer, 6, PORT), idle_seconds)
-            }))
-        };
-        let migrating = list(ExposureReason::Migrating, FlowDirection::Outbound, &kernel.plaintext);
-        let outsiders = list(ExposureReason::Outsider, FlowDirection::Inbound, &kernel.outsiders);
+        let counters = kernel.read_counters(now);
+        let (flows, seconds_since_overflow) = select_exposed(&counters);
+        let rules = kernel.ruleset().map(|ruleset| &ruleset.rules);
         let observation = Observation {
-            is_ready,
-            flows: migrating.into_iter().chain(outsiders).collect(),
-            denies_outsiders: self
-                .feed
-                .settings()
-                .is_some_and(|settings| settings.denies_outsiders),
+            is_ready: is_ready || self.bug.hides_unreadiness(),
+            flows,
+            seconds_since_overflow,
+            denies_outsiders: rules.is_some_and(|rules| rules.pod.denies_outsiders),
             ..Observation::default()
         };
+        let heard = std::mem::take(&mut self.heard);
+        self.feed.observe_paths(&counters, |peer| heard.contains(&peer), is_ready, now);
         self.feed.update_report(observation, force, now);
+        self.send_counts(counters, false, now);
     }
 }

@@ -6,12 +6,13 @@ use std::time::Duration;
 
 use crds::Kind as Resource;
 use crds::v1alpha1::MigrationStep::{Bidirectional, Strict};
+use gm_firewall::trace::Fate;
 use operator_core::cluster::{Object, ObjectKind};
 use operator_core::workload::Kind;
 use serde_json::{Value, json};
 
-use crate::kernel::{Filters, Verdict};
-use crate::manifests::{GROUP, GROUP_MEMBER, SYSTEM, parse};
+use crate::kernel::Filters;
+use crate::manifests::{GROUP, GROUP_MEMBER, PORT, SYSTEM, parse};
 use crate::user::State;
 use crate::{Invariant, TICK, Violation, World};
 use Effect::{Nothing, Plaintext, RefusesOutsiders};
@@ -163,8 +164,7 @@ impl World {
             Plaintext => self.migrated_step(CHANGED).is_some_and(|step| step < Bidirectional),
             RefusesOutsiders => {
                 self.migrated_step(CHANGED) == Some(Strict)
-                    && (self.list_changed_pods().iter())
-                        .all(|pod| self.pods[*pod].denies_outsiders())
+                    && self.list_changed_pods().iter().all(|pod| self.pods[*pod].denies_outsiders())
             }
         }
     }
@@ -208,25 +208,19 @@ impl World {
 
     /// Checks the first packet of a new flow.
     fn probe(&mut self, client: usize, server: usize, effect: Effect) {
-        let now = self.cx.now;
-        let (from, to) = (self.pods[client].address, self.pods[server].address);
-        let is_outsider = |pod: usize| self.pods[pod].kind == Kind::Outsider;
-        let (is_from_outsider, is_to_outsider) = (is_outsider(client), is_outsider(server));
-        let problem = if is_to_outsider {
-            None
-        } else if is_from_outsider {
-            self.pods[server].kernel.outsiders.insert(from, now);
-            let may_refuse = effect == RefusesOutsiders && self.pods[server].namespace == CHANGED;
-            (self.pods[server].denies_outsiders() && !may_refuse).then_some("is refused")
-        } else {
-            match self.pods[client].kernel.send(to, None, now) {
-                Verdict::Plaintext if effect != Plaintext => Some("is unencrypted"),
-                Verdict::Plaintext if self.pods[server].kernel.accepts_plaintext(from, now) => None,
-                Verdict::Encrypted if self.can_decrypt(client, server) => {
-                    self.check_filters(client, server)
-                }
-                _ => Some("is lost"),
+        if self.pods[server].kind == Kind::Outsider {
+            return;
+        }
+        let is_from_outsider = self.pods[client].kind == Kind::Outsider;
+        let may_refuse = effect == RefusesOutsiders && self.pods[server].namespace == CHANGED;
+        let problem = match self.try_connection(client, server, PORT) {
+            (_, is_accepted) if is_from_outsider => {
+                (!is_accepted && !may_refuse).then_some("is refused")
             }
+            (Fate::Plaintext, _) if effect != Plaintext => Some("is unencrypted"),
+            (_, false) => Some("is lost"),
+            (Fate::Encrypted, true) => self.check_filters(client, server),
+            (_, true) => None,
         };
         if let Some(problem) = problem {
             let [client, server] = [client, server].map(|pod| &self.pods[pod].name.name);

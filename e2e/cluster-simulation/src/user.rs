@@ -214,7 +214,7 @@ impl World {
         let has_left = members.count() == 0;
         let opt_out = if has_left { json!(null) } else { json!(labels::INJECT_DISABLED) };
         let changed = self.cx.api.pods(name).filter(|pod| has_left || uses_node_agent(pod));
-        for pod in Vec::from_iter(changed.filter_map(|pod| pod.metadata.name.clone())) {
+        for pod in changed.filter_map(|pod| pod.metadata.name.clone()).collect::<Vec<_>>() {
             self.cx.api.patch_pod(
                 name,
                 &pod,

@@ -20,8 +20,8 @@ impl Operator {
         let Some(index) = self.any_index(cx) else {
             return false;
         };
-        let decide = |resources: &ValidatedNamespace| match namespace.uses_git {
-            true => {
+        let decide = |resources: &ValidatedNamespace| {
+            if namespace.uses_git {
                 let mark = NamespaceMark {
                     placement: parse(json!(namespace.placement)),
                     has_left: cx.api.unprotected.contains(namespace.name),
@@ -32,12 +32,13 @@ impl Operator {
                     &injection_template(),
                     mark,
                 )
+            } else {
+                decide_injection_in_protected_namespace(
+                    pod,
+                    resources.catalog(),
+                    &injection_template(),
+                )
             }
-            false => decide_injection_in_protected_namespace(
-                pod,
-                resources.catalog(),
-                &injection_template(),
-            ),
         };
         let view = index.view(cx.clock());
         let cached = view.settings(namespace.name);

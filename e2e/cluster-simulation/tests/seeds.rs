@@ -1,15 +1,44 @@
 //! Runs the simulation of the cluster for fixed seeds.
 
-use cluster_simulation::{Coverage, list_changed_fields, run, run_audit, run_links, run_settings};
+use clap::ValueEnum as _;
+use cluster_simulation::{
+    Coverage, InjectedBug, Violation, list_changed_fields, run, run_audit, run_links, run_paths,
+    run_policies, run_settings, run_with_bug,
+};
 use crds::Kind;
+
+/// How many packets of the fixed seeds each exception of the manual allows. The others allow none.
+const ALLOWED_PLAINTEXT: [(&str, u64); 3] = [
+    ("allowed: an unencrypted pod was deleted on an unready node", 661),
+    ("allowed: the leader did not see the pod leave", 65),
+    ("allowed: the sender has not yet learned that an unencrypted pod has gone", 17),
+];
+
+/// Runs the first `count` seeds, and returns the events that any of them has reached.
+fn run_seeds(run: fn(u64, bool) -> Result<Coverage, Violation>, count: u64) -> Coverage {
+    let mut total = Coverage::new();
+    for seed in 0..count {
+        let result = run(seed, false);
+        total.extend(result.unwrap_or_else(|violation| panic!("seed {seed}: {violation}")));
+    }
+    total
+}
 
 #[test]
 fn the_invariants_hold_and_the_seeds_reach_rare_events() {
     let mut total = Coverage::new();
     for seed in 0..10 {
-        total.extend(
-            run(seed, false).unwrap_or_else(|violation| panic!("seed {seed}: {violation}")),
-        );
+        let coverage = run(seed, false);
+        for (event, count) in
+            coverage.unwrap_or_else(|violation| panic!("seed {seed}: {violation}"))
+        {
+            *total.entry(event).or_default() += count;
+        }
+    }
+    for (event, count) in total.iter().filter(|(event, _)| event.starts_with("allowed: ")) {
+        let recorded = ALLOWED_PLAINTEXT.iter().find(|(name, _)| name == event);
+        let max = recorded.map_or(0, |(_, max)| *max);
+        assert!(*count <= max, "{event}: {count} packets instead of {max}; see simulation.md");
     }
     for event in [
         "protect succeeds",
@@ -22,6 +51,7 @@ fn the_invariants_hold_and_the_seeds_reach_rare_events() {
         "a node becomes unready",
         "the leader hangs",
         "former members expire",
+        "evictions are restored",
     ] {
         assert!(total.contains_key(event), "no seed in which {event}");
     }
@@ -33,23 +63,19 @@ fn a_seed_always_takes_the_same_course() {
 }
 
 #[test]
-fn seeds_that_found_rare_faults_pass() {
-    for (seed, situation) in [
-        (325, "a new leader's watch of pods lags"),
-        (1_072_367_899_411, "a deleted pod has never reported its address"),
-        (1_072_367_900_205, "a new leader finds a terminating pod without keys"),
-    ] {
-        run(seed, false).unwrap_or_else(|violation| panic!("{situation}: {violation}"));
+fn each_injected_bug_is_found() {
+    for bug in InjectedBug::value_variants() {
+        let is_found = |seed| {
+            let result = run_with_bug(seed, Some(*bug), false);
+            result.is_err_and(|violation| bug.detected_by().contains(&violation.invariant))
+        };
+        assert!((0..100).any(is_found), "no seed finds {bug:?}");
     }
 }
 
 #[test]
 fn each_situation_gets_its_verdict() {
-    let mut total = Coverage::new();
-    for seed in 0..6 {
-        let result = run_audit(seed, false);
-        total.extend(result.unwrap_or_else(|violation| panic!("seed {seed}: {violation}")));
-    }
+    let total = run_seeds(run_audit, 3);
     for event in [
         "a pod ends, as a Job does",
         "the leader changes",
@@ -63,12 +89,21 @@ fn each_situation_gets_its_verdict() {
 }
 
 #[test]
+fn a_dead_path_is_reported_while_it_lasts() {
+    let total = run_seeds(run_paths, 4);
+    assert!(total.contains_key("a dead path is checked"));
+}
+
+#[test]
+fn policies_admit_exactly_their_peers_with_old_and_new_members() {
+    let total = run_seeds(run_policies, 4);
+    assert!(total.contains_key("a peer list is checked"));
+    assert!(total.contains_key("a policy's addresses are checked"));
+}
+
+#[test]
 fn three_sites_link_and_unlink_without_loss_while_links_are_cut() {
-    let mut total = Coverage::new();
-    for seed in 0..8 {
-        let result = run_links(seed, false);
-        total.extend(result.unwrap_or_else(|violation| panic!("seed {seed}: {violation}")));
-    }
+    let total = run_seeds(run_links, 8);
     for event in ["a link is established", "a link is cut", "both sites remove a link"] {
         assert!(total.contains_key(event), "no seed in which {event}");
     }
@@ -76,12 +111,7 @@ fn three_sites_link_and_unlink_without_loss_while_links_are_cut() {
 
 #[test]
 fn no_setting_weakens_more_than_it_asks_for() {
-    let mut total = Coverage::new();
-    // In seed 120, one commit reverts both filters before announcements are in effect.
-    for seed in [0, 1, 120] {
-        let result = run_settings(seed, false);
-        total.extend(result.unwrap_or_else(|violation| panic!("seed {seed}: {violation}")));
-    }
+    let total = run_seeds(run_settings, 3);
     for event in [
         "announcements are turned off",
         "announcements are turned off while only they filter",

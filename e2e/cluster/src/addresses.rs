@@ -176,7 +176,8 @@ impl Node {
         families: IpFamilies,
     ) -> Self {
         let [first, second] = pods.prefix;
-        let (index, gateway) = (u16::from(number), pods.gateway_host_byte(number));
+        let index = u16::from(number);
+        let gateway = pods.gateway_host_byte(number);
         let ipv4 = Subnet {
             address: [10, 100, 0, 10 + number].into(),
             pod_cidr: format!("{first}.{second}.{number}.0/24"),

@@ -18,7 +18,8 @@ const VALIDITY_DAYS: &str = "365";
 
 /// Generates all keys, certificates and kubeconfigs for a cluster.
 pub(crate) fn generate(paths: &ClusterPaths, topology: ClusterTopology) -> Result<()> {
-    let (nodes, service_ip) = (topology.nodes(), topology.families.api_service_ip());
+    let nodes = topology.nodes();
+    let service_ip = topology.families.api_service_ip();
     let control_ip = topology.families.control_plane_ips()[0];
     let keys = paths.pki_dir();
     files::create_dir_all(&keys)?;
@@ -49,7 +50,8 @@ pub(crate) fn generate(paths: &ClusterPaths, topology: ClusterTopology) -> Resul
     }
     front_proxy.issue("front-proxy-client", "/CN=front-proxy-client", None)?;
     for node in &nodes {
-        let (name, address) = (&node.name, node.primary().address);
+        let name = &node.name;
+        let address = node.primary().address;
         let subject = format!("/O=system:nodes/CN=system:node:{name}");
         ca.issue(name, &subject, None)?;
         let names = format!("DNS:{name},IP:{address}");

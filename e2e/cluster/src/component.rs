@@ -125,7 +125,8 @@ impl Component {
         records: &mut ProcessTable,
         machine: &Machine,
     ) -> Result<()> {
-        let (start, timeout) = (Instant::now(), self.ready_timeout * TIMEOUT_MULTIPLIER);
+        let start = Instant::now();
+        let timeout = self.ready_timeout * TIMEOUT_MULTIPLIER;
         let name = self.log_name();
         let log = paths.log_file(&name);
         let log_tail = || format!("{}\n{}", log.display(), tail_file(&log, 12));

@@ -48,18 +48,6 @@ pub(crate) fn down_locked(paths: &ClusterPaths) -> Result<()> {
         .with_context(|| format!("cannot remove {}", paths.state.display()))
 }
 
-/// Lists the cluster's state directory, mounts and cgroups that still exist on the host. Used to
-/// test that `down` cleans up.
-pub fn find_leftovers(paths: &ClusterPaths) -> Vec<String> {
-    let mut leftovers = Vec::new();
-    if paths.state.exists() {
-        leftovers.push(paths.state.display().to_string());
-    }
-    leftovers.extend(mounts_under_state_dir(paths));
-    leftovers.extend(host::remaining_cgroups(paths).iter().map(|path| path.display().to_string()));
-    leftovers
-}
-
 fn mounts_under_state_dir(paths: &ClusterPaths) -> Vec<String> {
     let state = paths.state.display().to_string();
     fs::read_to_string("/proc/mounts")

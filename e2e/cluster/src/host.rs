@@ -160,15 +160,6 @@ pub(crate) fn remove_cgroups(paths: &ClusterPaths) -> Result<()> {
     Ok(())
 }
 
-/// Returns the cluster's cgroups that still exist.
-pub(crate) fn remaining_cgroups(paths: &ClusterPaths) -> Vec<PathBuf> {
-    cgroup_roots()
-        .into_iter()
-        .map(|root| root.join(paths.name()))
-        .filter(|path| path.exists())
-        .collect()
-}
-
 fn remove_cgroup_tree(group: &Path) -> Result<()> {
     let Ok(entries) = fs::read_dir(group) else {
         return Ok(());
@@ -198,7 +189,8 @@ fn cgroup_roots() -> Vec<PathBuf> {
         .lines()
         .filter_map(|line| {
             let mut fields = line.split(' ').skip(1);
-            let (path, kind) = (fields.next()?, fields.next()?);
+            let path = fields.next()?;
+            let kind = fields.next()?;
             (matches!(kind, "cgroup" | "cgroup2") && path.starts_with("/sys/fs/cgroup"))
                 .then(|| PathBuf::from(path))
         })

@@ -64,7 +64,8 @@ pub fn write_all(images: &[Image], file: &Path) -> Result<Vec<String>> {
         by_reference.entry(&image.reference).or_default().push(packed.index_entry.clone());
     }
     let layout = br#"{"imageLayoutVersion":"1.0.0"}"#;
-    let (mut tree, mut entries) = (Tree::from([blob("oci-layout", layout.to_vec())]), Vec::new());
+    let mut tree = Tree::from([blob("oci-layout", layout.to_vec())]);
+    let mut entries = Vec::new();
     for (reference, variants) in by_reference {
         let mut entry = variants[0].clone();
         if variants.len() > 1 {
@@ -82,7 +83,7 @@ pub fn write_all(images: &[Image], file: &Path) -> Result<Vec<String>> {
     tree.extend([blob("index.json", index(&entries)?)]);
     // The format of `docker save` has no image indexes.
     if entries.len() == images.len() {
-        let manifests = Vec::from_iter(packed.iter().map(|image| &image.docker_manifest));
+        let manifests: Vec<_> = packed.iter().map(|image| &image.docker_manifest).collect();
         tree.extend([blob("manifest.json", serde_json::to_vec(&manifests)?)]);
     }
     let mut digests = Vec::new();
@@ -124,7 +125,8 @@ impl Image {
             "rootfs": {"type": "layers", "diff_ids": [format!("sha256:{content}")]},
             "history": [{"created": CREATED_AT, "created_by": "cargo xtask images"}],
         }))?;
-        let (layer_digest, config_digest) = (sha256_hex(&layer), sha256_hex(&config));
+        let layer_digest = sha256_hex(&layer);
+        let config_digest = sha256_hex(&config);
         let manifest = serde_json::to_vec(&json!({
             "schemaVersion": 2,
             "mediaType": MANIFEST_MEDIA_TYPE,

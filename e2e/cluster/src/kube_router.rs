@@ -33,7 +33,8 @@ pub fn build(paths: &ClusterPaths) -> Result<()> {
     let _lock = FileLock::acquire(&directory.join("lock"), || {
         println!("waiting for another process to finish building {NAME}");
     })?;
-    let (binary, partial) = (directory.join(NAME), directory.join("partial"));
+    let binary = directory.join(NAME);
+    let partial = directory.join("partial");
     if binary.is_file() {
         return Ok(());
     }

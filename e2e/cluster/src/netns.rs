@@ -62,7 +62,8 @@ pub(crate) fn register(paths: &ClusterPaths, machine: &Machine) -> Result<()> {
     share_directory().with_context(|| format!("cannot prepare {NETNS_DIR}"))?;
     let path = path(paths, &machine.name);
     File::create(&path).with_context(|| format!("cannot create {}", path.display()))?;
-    let (network, none) = (machine.network_namespace(), None::<&Path>);
+    let network = machine.network_namespace();
+    let none = None::<&Path>;
     mount(Some(&network), &path, none, MsFlags::MS_BIND, none)
         .with_context(|| format!("cannot mount {}", path.display()))
 }

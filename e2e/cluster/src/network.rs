@@ -56,7 +56,8 @@ pub(crate) fn connect_node(
         ipv4/ip_forward ipv6/conf/all/forwarding bridge/bridge-nf-call-ip*tables; do echo 1 >$name; done";
     run(machine.enter().args(["sh", "-ec", sysctls]))
         .with_context(|| format!("cannot enable packet forwarding on {}", node.name))?;
-    let (port, pid) = (&node.bridge_port, machine.init.pid);
+    let port = &node.bridge_port;
+    let pid = machine.init.pid;
     ip(control, &format!("link add {port} type veth peer name eth0 netns {pid}"))?;
     ip(control, &format!("link set {port} master {WIRE_BRIDGE} up"))?;
     ip(machine, "link set lo up")?;
@@ -97,7 +98,8 @@ fn create_overlay<'a>(
     )?;
     ip(machine, &format!("address add {}/32 dev overlay", address(node)))?;
     for other in others {
-        let (mac, next_hop) = (mac(other), address(other));
+        let mac = mac(other);
+        let next_hop = address(other);
         ip(machine, &format!("neighbour add {next_hop} lladdr {mac} dev overlay"))?;
         ip(
             machine,

@@ -57,7 +57,7 @@ pub(crate) fn write_config_files(
 pub(crate) fn components(paths: &ClusterPaths, bin_dir: &Path, node: &Node) -> Vec<Component> {
     let directory = config_dir(paths, node);
     let kubeconfig = paths.pki_dir().join(format!("{}.kubeconfig", node.name));
-    let addresses = Vec::from_iter(node.subnets.iter().map(|it| it.address.to_string()));
+    let addresses: Vec<_> = node.subnets.iter().map(|it| it.address.to_string()).collect();
     vec![
         Component::new(&node.name, "containerd", "/usr/bin/containerd".into())
             .file_option("--config", directory.join("containerd.toml"))
@@ -119,7 +119,7 @@ fn cni_config(node: &Node, flavor: ClusterFlavor) -> Value {
         let routes = node.subnets.iter().map(
             |subnet| json!({"dst": if subnet.address.is_ipv4() { "0.0.0.0/0" } else { "::/0" }}),
         );
-        json!({"type": "ptp", "ipam": {"routes": Value::from_iter(routes)}})
+        json!({"type": "ptp", "ipam": {"routes": routes.collect::<Value>()}})
     } else {
         json!({
             "type": "bridge",

@@ -135,8 +135,10 @@ fn check_name(name: &str) -> Result<()> {
 
 /// Starts at a port that depends on the process ID, because the port is bound only seconds later.
 fn free_port() -> Result<u16> {
-    let (first, last) = (API_PORT_RANGE.start, API_PORT_RANGE.end - 1);
-    (API_PORT_RANGE.cycle())
+    let first = API_PORT_RANGE.start;
+    let last = API_PORT_RANGE.end - 1;
+    API_PORT_RANGE
+        .cycle()
         .skip(std::process::id() as usize % API_PORT_RANGE.len())
         .take(API_PORT_RANGE.len())
         .find(|port| TcpListener::bind(("127.0.0.1", *port)).is_ok())

@@ -58,7 +58,8 @@ fn watch_services(paths: &ClusterPaths) -> Result<()> {
                 .try_for_each(|line| sender.send(line))
         });
     }
-    let (cgroup, mut objects) = (cgroup_v2_dir(paths)?, BTreeMap::new());
+    let cgroup = cgroup_v2_dir(paths)?;
+    let mut objects = BTreeMap::new();
     while let Some(line) = events.recv()? {
         let mut event: Value = serde_json::from_str(&line)?;
         let uid = event["object"]["metadata"]["uid"].to_string();
@@ -90,7 +91,8 @@ fn socket_address(address: &Value, port: &Value) -> Option<SocketAddrV4> {
 fn build_translations(objects: &BTreeMap<String, Value>) -> Vec<Translation> {
     let mut translations = Vec::new();
     for service in objects.values() {
-        let (metadata, spec) = (&service["metadata"], &service["spec"]);
+        let metadata = &service["metadata"];
+        let spec = &service["spec"];
         if spec["sessionAffinity"] != "None" || spec["internalTrafficPolicy"] == "Local" {
             continue;
         }

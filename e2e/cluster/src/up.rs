@@ -355,7 +355,7 @@ fn wait_for_nodes(paths: &ClusterPaths, topology: ClusterTopology) -> Result<()>
     for (node, zone) in topology.nodes().iter().zip(["a", "b", "c"].iter().cycle()) {
         let name = format!("node/{}", node.name);
         run(kubectl(paths)?.args(["wait", "--for=create", "--timeout=300s", &name]))?;
-        let cidrs = Vec::from_iter(node.subnets.iter().map(|subnet| &subnet.pod_cidr));
+        let cidrs: Vec<_> = node.subnets.iter().map(|subnet| &subnet.pod_cidr).collect();
         let ranges = json!({"spec": {"podCIDR": cidrs[0], "podCIDRs": cidrs}}).to_string();
         run(kubectl(paths)?.args(["patch", &name, "--patch", &ranges]))?;
         run(kubectl(paths)?.args(["wait", "--for=condition=Ready", "--timeout=400s", &name]))?;

@@ -102,7 +102,8 @@ fn requested_resize(claim: &Value) -> Option<&str> {
 
 /// Expands a volume. A directory has no size limit, so only the recorded capacity needs updating.
 fn expand_volume(paths: &ClusterPaths, claim: &Value, size: &str) -> Result<()> {
-    let (volume, meta) = (str_or_empty(&claim["spec"]["volumeName"]), &claim["metadata"]);
+    let volume = str_or_empty(&claim["spec"]["volumeName"]);
+    let meta = &claim["metadata"];
     let capacity = json!({ "capacity": { "storage": size } });
     let spec = json!({ "spec": capacity }).to_string();
     run(kubectl(paths)?.args(["patch", "persistentvolume", volume, "--patch", &spec]))?;
@@ -157,7 +158,8 @@ fn create_volume_dir(directory: &Path) -> io::Result<()> {
 /// Builds the PersistentVolume for a pending claim. Returns `None` if the claim uses another
 /// StorageClass, is bound, is being deleted or has no node yet.
 fn volume_for(paths: &ClusterPaths, claim: &Value) -> Option<Value> {
-    let (meta, spec) = (&claim["metadata"], &claim["spec"]);
+    let meta = &claim["metadata"];
+    let spec = &claim["spec"];
     let node = meta["annotations"]["volume.kubernetes.io/selected-node"].as_str()?;
     let is_pending = uses_local_storage_class(claim)
         && claim["status"]["phase"] == "Pending"

@@ -70,7 +70,7 @@ fn should_list_argument(command: &Command, argument: &Arg, level: usize) -> bool
 fn write_row(text: &mut String, argument: &Arg) {
     let short = argument.get_short().map(|short| format!("-{short}"));
     let long = argument.get_long().map(|long| format!("--{long}"));
-    let mut name = Vec::from_iter(short.into_iter().chain(long)).join(", ");
+    let mut name = short.into_iter().chain(long).collect::<Vec<_>>().join(", ");
     if argument.is_positional() || argument.get_action().takes_values() {
         let values = argument.get_value_names().unwrap_or_default();
         let values: Vec<String> = values.iter().map(|it| format!("<{it}>")).collect();

@@ -128,7 +128,8 @@ fn type_name(schema: &Value) -> String {
 /// Returns the documentation on one line, with rustdoc's links reduced to their text.
 fn description(schema: &Value) -> String {
     let text = schema["description"].as_str().unwrap_or_default();
-    Vec::from_iter(text.split_whitespace())
+    text.split_whitespace()
+        .collect::<Vec<_>>()
         .join(" ")
         .replace("[`", "`")
         .replace("`]", "`")

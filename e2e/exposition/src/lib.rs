@@ -110,7 +110,9 @@ fn operator_registry() -> Arc<Registry> {
     metrics.enrolments.get_or_create(&enrolment).inc();
     let member = r#"{"metadata": {"namespace": "shop"}, "spec": {"groupRef": {"name": "wan"}}}"#;
     let member = serde_json::from_str(member).expect("a GroupMember");
-    metrics.audit.update(&[Arc::new(member)], 0);
+    let members = [Arc::new(member)];
+    metrics.audit.update(&members, 0);
+    metrics.update_problem_gauge(&[], &members, 0);
     let group = serde_json::json!({
         "metadata": { "name": "wan" },
         "spec": { "groupID": 1 },

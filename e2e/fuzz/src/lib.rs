@@ -38,7 +38,8 @@ mod tests {
             ));
             let mut count = 0;
             for entry in archive.entries().expect("an archive") {
-                let (mut entry, mut input) = (entry.expect("an entry"), Vec::new());
+                let mut entry = entry.expect("an entry");
+                let mut input = Vec::new();
                 entry.read_to_end(&mut input).expect("readable");
                 let result = std::panic::catch_unwind(|| (target.run)(&input));
                 assert!(result.is_ok(), "{path}: {:?}", entry.path());

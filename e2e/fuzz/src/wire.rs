@@ -53,7 +53,9 @@ pub(crate) fn gikev2(input: &[u8]) {
     match input {
         [] => {}
         [0, datagrams @ ..] => {
-            let (now, mut rng, mut response) = (Instant::now(), Rng::new(0, 0), None);
+            let now = Instant::now();
+            let mut rng = Rng::new(0, 0);
+            let mut response = None;
             let mut config = gikev2::responder::Config::new(Identification::from_fqdn("ks"));
             config.pre_shared_keys = Some(Box::new(WildcardPsk::default()));
             let mut responder = gikev2::responder::Responder::new(config, now, &mut rng);
@@ -107,7 +109,9 @@ pub(crate) fn gdoi(input: &[u8]) {
     }
     match input {
         [0, datagrams @ ..] => {
-            let (now, mut rng, mut response) = (Instant::now(), Rng::new(0, 0), None);
+            let now = Instant::now();
+            let mut rng = Rng::new(0, 0);
+            let mut response = None;
             let mut responder = gdoi::responder::Responder::new(gdoi::responder::Config::new(
                 Box::new(WildcardPsk::default()),
             ));
@@ -134,12 +138,11 @@ pub(crate) fn gdoi(input: &[u8]) {
 }
 
 pub(crate) fn responder_seeds() -> Vec<Vec<u8>> {
-    let mut seeds = Vec::from_iter((1..=54).map(|selector| with_selector(selector, &[0; 24])));
+    let mut seeds: Vec<_> = (1..=54).map(|selector| with_selector(selector, &[0; 24])).collect();
     for member in 0..2 {
         let sent = GROUP.with_borrow(|group| group.datagrams_from_member(member));
-        let framed = Vec::from_iter(
-            sent.iter().map(|it| [&(it.len() as u16).to_be_bytes(), &it[..]].concat()),
-        );
+        let framed: Vec<_> =
+            sent.iter().map(|it| [&(it.len() as u16).to_be_bytes(), &it[..]].concat()).collect();
         seeds.extend(
             framed.windows(3).chain(framed.windows(1)).map(|it| with_selector(0, &it.concat())),
         );
@@ -198,9 +201,9 @@ pub(crate) fn raft(input: &[u8]) {
 
 pub(crate) fn raft_seeds() -> Vec<Vec<u8>> {
     let frames = include_str!("../../../keyserver/src/raft/transport/frames.txt").lines();
-    let mut seeds = Vec::from_iter(
-        frames.map(|line| with_selector(0, &hex::decode(line).expect("hexadecimal")[4..])),
-    );
+    let mut seeds: Vec<_> = frames
+        .map(|line| with_selector(0, &hex::decode(line).expect("hexadecimal")[4..]))
+        .collect();
     GROUP.with_borrow(|group| {
         seeds.push(with_selector(1, &group.state_before(usize::MAX).encode().expect("encodable")));
         seeds.extend((2..).zip(group.log()).map(|(index, command)| with_selector(index, command)));

@@ -178,7 +178,9 @@ impl RegistrationBench {
         // Pin the PRF with which the baseline instruction counts were recorded.
         config.proposals =
             vec![IkeProposal { prf: Prf::HmacSha256, key_exchange: self.key_exchange }];
-        let (now, server, entropy) = (self.now, &mut self.server, &mut self.entropy);
+        let now = self.now;
+        let server = &mut self.server;
+        let entropy = &mut self.entropy;
         let mut member = Initiator::new(config, address, Self::SERVER, now, entropy);
         let mut sent = Vec::new();
         loop {
@@ -197,7 +199,8 @@ impl RegistrationBench {
                 }
             }
             while let Some(datagram) = server.poll_transmit() {
-                let (local, remote) = (datagram.remote, datagram.local);
+                let local = datagram.remote;
+                let remote = datagram.local;
                 member.handle_datagram(now, 0, local, remote, &datagram.payload, entropy);
             }
             match member.poll_event() {
@@ -234,7 +237,8 @@ fn bench_parse_group_policy() -> Box<dyn FnMut()> {
 
 /// Returns the G-IKEv2 parsing and registration cases.
 pub fn cases() -> Vec<Case> {
-    let (case, both_ends) = (Case::single_unit, "registration, both ends");
+    let case = Case::single_unit;
+    let both_ends = "registration, both ends";
     vec![
         case("parse-ike-sa-init", "message", bench_parse_ike_sa_init),
         case("parse-policy-of-eight-associations", "payload", bench_parse_group_policy),

@@ -268,7 +268,8 @@ fn bench_registration(other_groups: u32) -> Box<dyn FnMut()> {
 /// Returns the key server scaling cases.
 pub fn cases() -> Vec<Case> {
     let case = Case::single_unit;
-    let (rekey, registration) = ("rekey, key server", "registration, key server");
+    let rekey = "rekey, key server";
+    let registration = "registration, key server";
     vec![
         case("multicast-rekey-to-1-member", rekey, || bench_rekey(1)),
         case("multicast-rekey-to-5000-members", rekey, || bench_rekey(5_000)),

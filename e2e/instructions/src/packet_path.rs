@@ -6,6 +6,7 @@ use std::net::{IpAddr, Ipv4Addr};
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
+use crds::pair_keys::{Owner, PeerKey};
 use gm_core::data_plane::{
     AntiReplaySettings, DataPlane, Direction, Group, Pseudotime, SecurityAssociation,
 };
@@ -276,7 +277,8 @@ pub fn exchange_workload(
     if features.peers > 0 {
         let mut peers = PeerTable::new(PrivateKey::new(&[1; 32]).expect("a scalar"));
         for address in (2..features.peers).map(Ipv4Addr::from).chain([SOURCE, DESTINATION]) {
-            peers.set(1, IpAddr::V4(address).into(), peers.own_key());
+            let key = peers.own_key().map(|key| PeerKey::new(Owner(0), key));
+            peers.set(1, IpAddr::V4(address).into(), key);
         }
         outbound.update_peers(&sender, &peers);
         inbound.update_peers(&receiver, &peers);

@@ -1,9 +1,6 @@
 //! Checks that the packet path does not allocate once a flow is cached, and bounds its memory.
-#![allow(unsafe_code, reason = "implementing GlobalAlloc requires unsafe")]
 
-use std::alloc::{GlobalAlloc, Layout, System};
-use std::cell::Cell;
-
+use allocation_counter::measure;
 use gm_core::esp::KeyMaterial;
 use gm_core::esp::aead::ICV_LEN;
 use gm_core::esp::{AeadProvider, AuthenticationFailed, CipherFactory, KeyFingerprint, PacketAead};
@@ -11,48 +8,6 @@ use instructions::packet_path::{
     ALL_FEATURES, Features, NoCipher, exchange_workload, seal_and_open_workload, seal_workload,
 };
 use ring::aead::{AES_256_GCM, Aad, LessSafeKey, Nonce, UnboundKey};
-
-struct CountingAllocator;
-
-thread_local! {
-    static ALLOCATIONS: Cell<u64> = const { Cell::new(0) };
-    static LIVE_BYTES: Cell<isize> = const { Cell::new(0) };
-}
-
-fn count_bytes(old: usize, new: usize) {
-    let _ = LIVE_BYTES.try_with(|it| it.set(it.get() + new.cast_signed() - old.cast_signed()));
-}
-
-fn count_allocation() {
-    let _ = ALLOCATIONS.try_with(|count| count.set(count.get() + 1));
-}
-
-// SAFETY: every call is forwarded unchanged to the system allocator.
-unsafe impl GlobalAlloc for CountingAllocator {
-    unsafe fn alloc(&self, layout: Layout) -> *mut u8 {
-        count_bytes(0, layout.size());
-        count_allocation();
-        // SAFETY: the caller upholds the `GlobalAlloc` contract, which is all that the system
-        // allocator requires.
-        unsafe { System.alloc(layout) }
-    }
-
-    unsafe fn dealloc(&self, ptr: *mut u8, layout: Layout) {
-        count_bytes(layout.size(), 0);
-        // SAFETY: `ptr` was returned by this allocator's `alloc` or `realloc`.
-        unsafe { System.dealloc(ptr, layout) }
-    }
-
-    unsafe fn realloc(&self, ptr: *mut u8, layout: Layout, size: usize) -> *mut u8 {
-        count_bytes(layout.size(), size);
-        count_allocation();
-        // SAFETY: `ptr` was returned by this allocator's `alloc` or `realloc`.
-        unsafe { System.realloc(ptr, layout, size) }
-    }
-}
-
-#[global_allocator]
-static ALLOCATOR: CountingAllocator = CountingAllocator;
 
 /// AES-256-GCM from `ring`, the cipher that members use.
 struct RingProvider;
@@ -109,9 +64,7 @@ impl PacketAead for RingKey {
 /// Counts the allocations in 100 calls of `work`, after 10 warm-up calls.
 fn measure_allocations(mut work: impl FnMut()) -> u64 {
     (0..10).for_each(|_| work());
-    let before = ALLOCATIONS.get();
-    (0..100).for_each(|_| work());
-    ALLOCATIONS.get() - before
+    measure(|| (0..100).for_each(|_| work())).count_total
 }
 
 #[test]
@@ -144,14 +97,15 @@ fn seal_and_open_allocates_nothing() {
 #[test]
 fn pair_keys_for_5000_peers_fit_their_memory_budget() {
     let [group, pairs] = [0, 5000].map(|peers| {
-        let before = LIVE_BYTES.get();
-        let mut exchange =
-            exchange_workload(Features { peers, ..ALL_FEATURES }, false, &RingProvider);
-        let idle = LIVE_BYTES.get() - before;
-        (2..5000).for_each(|peer| exchange(Some(peer)));
-        (idle, LIVE_BYTES.get() - before)
+        let features = Features { peers, ..ALL_FEATURES };
+        let mut workload = None;
+        let idle = measure(|| workload = Some(exchange_workload(features, false, &RingProvider)));
+        let mut exchange = workload.expect("a workload");
+        let active = measure(|| (2..5000).for_each(|peer| exchange(Some(peer))));
+        (idle.bytes_current, idle.bytes_current + active.bytes_current)
     });
-    let (idle, active) = (pairs.0 - group.0, pairs.1 - group.1);
+    let idle = pairs.0 - group.0;
+    let active = pairs.1 - group.1;
     println!("pair keys add {idle} bytes when idle, and {active} when all peers are active");
     assert!(idle < 1_000_000 && (2 * idle..16_000_000).contains(&active));
 }

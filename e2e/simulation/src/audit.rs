@@ -297,7 +297,9 @@ impl InvariantChecker {
             return Ok(());
         };
         let spis: [u8; 16] = std::array::from_fn(|at| header[at]);
-        let (first, exchange, flags) = (header[16], header[18], header[19]);
+        let first = header[16];
+        let exchange = header[18];
+        let flags = header[19];
         if exchange == GSA_REKEY {
             let message_id = read_u32(header, 20);
             let committed = self
@@ -326,7 +328,8 @@ impl InvariantChecker {
         let Some(iv) = rest.get(iv_offset..).and_then(<[u8]>::first_chunk) else {
             return Ok(());
         };
-        let (iv, digest) = (u64::from_be_bytes(*iv), sha256(&[bytes]));
+        let iv = u64::from_be_bytes(*iv);
+        let digest = sha256(&[bytes]);
         let nonce = (spis, flags & 0b0000_1000, iv);
         if let Some(known) = self.messages.insert(nonce, digest)
             && known != digest

@@ -21,7 +21,8 @@ pub struct Summary {
 }
 
 pub fn run_seeds(seeds: impl Iterator<Item = u64> + Send, bug: Option<InjectedBug>) -> Summary {
-    let (seeds, summary) = (Mutex::new(seeds), Mutex::new(Summary::default()));
+    let seeds = Mutex::new(seeds);
+    let summary = Mutex::new(Summary::default());
     let next_seed = || lock(&seeds).next();
     let work = || {
         while let Some(seed) = next_seed() {

@@ -193,7 +193,8 @@ impl Consensus {
     }
 
     fn may_stand(&self, server: usize) -> bool {
-        let (mut logs, own) = (LogComparison::default(), self.replicas[server]);
+        let mut logs = LogComparison::default();
+        let own = self.replicas[server];
         for (peer, replica) in self.replicas.iter().enumerate().filter(|(peer, _)| *peer != server)
         {
             let response = match self.links[server][peer] {

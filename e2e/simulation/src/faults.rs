@@ -118,7 +118,8 @@ impl FaultSchedule {
         for (server, hour) in (0..servers).zip([5, 10, 15]) {
             pending.push((at(hour, 0), Fault::Crash(server)));
             pending.push((at(hour + 1, 0), Fault::Restart(server)));
-            let (site, server) = (Host::Site(1), Host::Server(server));
+            let site = Host::Site(1);
+            let server = Host::Server(server);
             pending.push((at(2, 0), Fault::BlockLink(site, server)));
             pending.push((at(2, 20), Fault::UnblockLink(site, server)));
         }
@@ -163,7 +164,8 @@ fn schedule_fault(
                     Host::Site(rng.below(sites))
                 }
             };
-            let (source, target) = (any(rng), any(rng));
+            let source = any(rng);
+            let target = any(rng);
             if source != target {
                 add_with_recovery(
                     Fault::BlockLink(source, target),
@@ -200,7 +202,8 @@ fn schedule_fault(
             if rng.chance_per_mille(400) {
                 pending.push((at, Fault::Backup));
             }
-            let (first, count) = (server, [1, 2, servers][rng.below(3)].min(servers));
+            let first = server;
+            let count = [1, 2, servers][rng.below(3)].min(servers);
             if count < servers && rng.chance_per_mille(400) {
                 // Freeze the next key server, so that it cannot send the restored key servers their
                 // missing entries.

@@ -166,8 +166,10 @@ const UDP: u8 = 17;
 pub(super) fn matches_deny_rule(policy: &GroupPolicy, packet: &[u8]) -> bool {
     let ip = IpSlice::from_slice(packet).expect("an IP packet");
     let udp = UdpSlice::from_slice(ip.payload().payload).expect("a UDP datagram");
-    let (source, destination) = (ip.source_addr(), ip.destination_addr());
-    let (from, to) = (udp.source_port(), udp.destination_port());
+    let source = ip.source_addr();
+    let destination = ip.destination_addr();
+    let from = udp.source_port();
+    let to = udp.destination_port();
     let within = |ports: &[(u16, u16)], port: u16| {
         let contains_port = |(first, last): &(u16, u16)| (*first..=*last).contains(&port);
         ports.is_empty() || ports.iter().any(contains_port)

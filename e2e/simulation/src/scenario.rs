@@ -26,7 +26,8 @@ impl Scenario {
     pub(super) fn random(rng: &mut Rng) -> Self {
         let mut chance = |per_mille| rng.chance_per_mille(per_mille);
         // GDOI, RSA and ML-KEM are rare, because their arithmetic costs more than the rest of a run.
-        let (gdoi, multicast) = (chance(40), chance(150));
+        let gdoi = chance(40);
+        let multicast = chance(150);
         Self {
             gdoi,
             multicast,

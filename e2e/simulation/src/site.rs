@@ -2,6 +2,7 @@
 //! packet filtering.
 
 use crds::member_config::{FailureMode, MemberDirection};
+use crds::pair_keys::{Owner, PeerKey};
 use gm_core::esp::pair_keys::PrivateKey;
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::{IpAddr, SocketAddr};
@@ -439,7 +440,7 @@ fn build_roster(own: usize, scenario: Scenario) -> PeerTable {
     let key = |site: usize| PrivateKey::new(&[site as u8 + 1; 32]).expect("a scalar");
     let mut peers = PeerTable::new(key(own));
     for site in 0..MAX_SITES {
-        let public = key(site).public();
+        let public = PeerKey::new(Owner(0), key(site).public());
         for group in [GROUP_ID, SECOND_GROUP_ID] {
             peers.set(group, application_address(site, scenario).into(), Some(public));
         }

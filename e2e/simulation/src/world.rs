@@ -350,7 +350,7 @@ impl World {
         self.inject_bug()?;
         let links = self.links();
         let voter_states = self.servers.iter().map(Server::voter_state).collect();
-        for event in (self.consensus).advance(self.now, links, voter_states, &mut self.rng) {
+        for event in self.consensus.advance(self.now, links, voter_states, &mut self.rng) {
             self.handle_consensus_event(event);
         }
         while let Some(packet) = self.network.pop_arrived(self.now) {

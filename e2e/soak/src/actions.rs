@@ -216,7 +216,7 @@ fn upgrade(world: &World) -> Result<()> {
     if world.has_sidecars() {
         health::wait_for_rollouts(world)?;
         let pods = Workload::ALL.into_iter().flat_map(|it| world.pods_of(Twin::Protected, it));
-        let old = Vec::from_iter(pods.flat_map(|pod| addresses(&pod)).map(State::OldSidecar));
+        let old: Vec<_> = pods.flat_map(|pod| addresses(&pod)).map(State::OldSidecar).collect();
         world.history().replace(|_| false, &old, world.now());
         Workload::lasting().try_for_each(|workload| roll_out(world, workload))?;
     }

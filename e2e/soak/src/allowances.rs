@@ -89,11 +89,15 @@ impl Allowances {
     /// Returns the causes that allow `flow` to fail in `span`, the most recent last.
     pub(crate) fn find_causes(&self, flow: Flow, span: Span) -> Vec<Cause> {
         let span = span.widen(flow.kind.recovery(), 0.0);
-        let mut open = Vec::from_iter(self.0.iter().filter(|allowance| {
-            allowance.span.overlaps(span)
-                && flow.passes(allowance.workload)
-                && allowance.node.is_none_or(|node| flow.passes_node(node))
-        }));
+        let mut open: Vec<_> = self
+            .0
+            .iter()
+            .filter(|allowance| {
+                allowance.span.overlaps(span)
+                    && flow.passes(allowance.workload)
+                    && allowance.node.is_none_or(|node| flow.passes_node(node))
+            })
+            .collect();
         open.sort_by(|a, b| a.span.start.total_cmp(&b.span.start));
         open.into_iter().map(|allowance| allowance.cause).collect()
     }
@@ -181,9 +185,12 @@ impl Allowances {
                 [&restart[..], &start].concat()
             }
         };
-        let mut waits = Vec::from_iter(dependencies.into_iter().flat_map(|dependency| {
-            downtimes(history, dependency).into_iter().map(move |wait| (dependency, wait))
-        }));
+        let mut waits: Vec<_> = dependencies
+            .into_iter()
+            .flat_map(|dependency| {
+                downtimes(history, dependency).into_iter().map(move |wait| (dependency, wait))
+            })
+            .collect();
         waits.sort_by(|a, b| a.1.start.total_cmp(&b.1.start));
         let mut open = interruption.widen(0.0, window.seconds());
         self.add(Cause::Window(window), open, &[workload], None);

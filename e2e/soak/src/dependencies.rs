@@ -56,7 +56,7 @@ fn read_gauges(pods: &[Pod], gauge: &str) -> Vec<Option<bool>> {
     };
     // A pod that hangs must not delay the others.
     std::thread::scope(|scope| {
-        let threads = Vec::from_iter(pods.iter().map(|pod| scope.spawn(move || read(pod))));
+        let threads: Vec<_> = pods.iter().map(|pod| scope.spawn(move || read(pod))).collect();
         threads.into_iter().map(|thread| thread.join().ok()?).collect()
     })
 }

@@ -19,11 +19,10 @@ const QUIET: f64 = 8.0;
 pub(crate) fn wait_for_rollouts(world: &World) -> Result<()> {
     wait_for("all pods to be current and ready", || {
         let unready = world.find_pods(|pod| label(pod, "app") != "job" && !is_endpoint(pod));
-        let names = Vec::from_iter(
-            unready
-                .iter()
-                .map(|it| format!("{}/{}", it.namespace().unwrap_or_default(), it.name_any())),
-        );
+        let names: Vec<_> = unready
+            .iter()
+            .map(|it| format!("{}/{}", it.namespace().unwrap_or_default(), it.name_any()))
+            .collect();
         ensure!(names.is_empty(), "not ready: {}", names.join(", "));
         for kind in ["deployments", "statefulsets", "daemonsets"] {
             for workload in world.cluster.items(&[kind])? {
@@ -39,8 +38,8 @@ pub(crate) fn wait_for_rollouts(world: &World) -> Result<()> {
             .into_iter()
             .chain(world.pods_with_label("app.kubernetes.io/component", "operator"));
         let images = getvpn.filter_map(|pod| pod.spec?.containers.pop()?.image);
-        let tags =
-            BTreeSet::from_iter(images.filter_map(|it| Some(it.rsplit_once(':')?.1.to_owned())));
+        let tags: BTreeSet<_> =
+            images.filter_map(|it| Some(it.rsplit_once(':')?.1.to_owned())).collect();
         ensure!(tags.len() == 1, "the operator and the key servers run {tags:?}");
         Ok(Some(()))
     })
@@ -60,10 +59,10 @@ fn is_rolled_out(workload: &Value) -> bool {
 /// Waits until all flows of both copies work.
 pub(crate) fn wait_for_traffic(world: &World) -> Result<()> {
     wait_for("all flows to work", || {
-        let (history, since) = (world.history(), world.now() - QUIET);
-        let recent = Vec::from_iter(
-            history.requests.iter().rev().take(10_000).filter(|it| it.span.end > since),
-        );
+        let history = world.history();
+        let since = world.now() - QUIET;
+        let recent: Vec<_> =
+            history.requests.iter().rev().take(10_000).filter(|it| it.span.end > since).collect();
         if let Some(failed) = recent.iter().find(|it| it.error.is_some()) {
             bail!("{} {}: {:?}", failed.twin.name(), failed.flow, failed.error);
         }

@@ -96,6 +96,8 @@ pub(crate) enum State {
     /// A condition that reports a problem.
     Condition(String, Subject),
     Alert(String, Subject),
+    /// The list of problems has an error or a warning, so no command is green.
+    Problem(Subject),
 }
 
 /// What a condition or an alert is about.
@@ -163,7 +165,7 @@ impl History {
         current: &[State],
         time: f64,
     ) {
-        let old = Vec::from_iter(self.states.keys().filter(|it| is_replaced(it)).cloned());
+        let old: Vec<_> = self.states.keys().filter(|it| is_replaced(it)).cloned().collect();
         for state in old.iter().chain(current) {
             self.set(state.clone(), current.contains(state), time);
         }

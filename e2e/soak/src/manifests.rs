@@ -120,7 +120,8 @@ fn node_selector(node: Node) -> Value {
 }
 
 fn workload(twin: Twin, workload: Workload, services: &Services) -> Value {
-    let (namespace, name) = (twin.namespace(workload.tier()), workload.name());
+    let namespace = twin.namespace(workload.tier());
+    let name = workload.name();
     let labels = json!({ "app": name, "role": workload.role() });
     let mut template = json!({
         "metadata": { "labels": labels },

@@ -74,7 +74,8 @@ fn on_pod(world: &World, old: Option<&Pod>, new: Option<&Pod>) {
     pods.extend(new.cloned());
     drop(pods);
 
-    let (namespace, now) = (pod.namespace().unwrap_or_default(), world.now());
+    let namespace = pod.namespace().unwrap_or_default();
+    let now = world.now();
     let seen = old.into_iter().chain(new).flat_map(addresses);
     world.history().addresses.extend(seen.map(|it| (it, now)));
     let is_ready = new.is_some_and(is_endpoint);
@@ -110,7 +111,7 @@ fn on_pod(world: &World, old: Option<&Pod>, new: Option<&Pod>) {
 fn record_marked_pods(world: &World, changed: Workload) {
     let servers =
         || Workload::lasting().filter(|it| it.port().is_some() && it.role() == changed.role());
-    let pods = Vec::from_iter(servers().flat_map(|it| world.pods_of(Twin::Protected, it)));
+    let pods: Vec<_> = servers().flat_map(|it| world.pods_of(Twin::Protected, it)).collect();
     let holds = pods.iter().any(is_marked_unready) && !pods.iter().any(is_endpoint);
     for workload in servers() {
         world.history().set(State::MarkedUnready(workload), holds, world.now());
@@ -121,7 +122,7 @@ fn record_marked_pods(world: &World, changed: Workload) {
 /// failed member also shows in another condition.
 fn is_marked_unready(pod: &Pod) -> bool {
     let conditions = pod.status.iter().flat_map(|it| &it.conditions).flatten();
-    let failed = Vec::from_iter(conditions.filter(|it| it.status != "True"));
+    let failed: Vec<_> = conditions.filter(|it| it.status != "True").collect();
     matches!(failed[..], [it] if it.type_ == "Ready" && it.reason.is_none())
 }
 
@@ -145,7 +146,8 @@ fn record_job(world: &World, twin: Twin, pod: Option<&Pod>) -> Option<()> {
 
 fn on_status(world: &World, old: Option<&DynamicObject>, new: Option<&DynamicObject>) {
     let Some(object) = new.or(old) else { return };
-    let (namespace, now) = (object.namespace().unwrap_or_default(), world.now());
+    let namespace = object.namespace().unwrap_or_default();
+    let now = world.now();
     let status = new.map_or(&Value::Null, |it| &it.data["status"]);
     let conditions = status["conditions"].as_array().map_or(&[][..], Vec::as_slice);
     let problems = conditions.iter().filter(|it| it["type"] == "Ready" && it["status"] != "True");
@@ -156,7 +158,9 @@ fn on_status(world: &World, old: Option<&DynamicObject>, new: Option<&DynamicObj
     });
     let is_own = |state: &State| matches!(state, State::Condition(_, other) if *other == subject);
     let mut history = world.history();
-    history.replace(is_own, &Vec::from_iter(problems), now);
+    history.replace(is_own, &problems.collect::<Vec<_>>(), now);
+    let mut listed = status["health"]["problems"].as_array().into_iter().flatten();
+    history.set(State::Problem(subject), listed.any(|problem| problem["severity"] != "Note"), now);
     let Some(tier) = tier else {
         *lock(&world.primary_key_server) =
             status["keyServers"]["primary"].as_str().map(str::to_owned);

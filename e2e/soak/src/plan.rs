@@ -196,7 +196,8 @@ fn parse(text: &str) -> Result<Vec<Event>> {
 /// Chooses events that start in the first `minutes`. A longer run starts with the same events.
 pub(crate) fn generate(seed: u64, minutes: u32) -> Vec<Event> {
     let mut rng = Rng::with_seed(seed);
-    let (mut events, mut at) = (Vec::new(), 5);
+    let mut events = Vec::new();
+    let mut at = 5;
     if seed.is_multiple_of(4) {
         events.push(Event { at, action: Action::Upgrade {} });
         at += 60;
@@ -219,8 +220,9 @@ pub(crate) fn generate(seed: u64, minutes: u32) -> Vec<Event> {
 
 /// Returns actions that run one after the other, and about how many seconds they take.
 fn choose(rng: &mut Rng) -> (Vec<Action>, u32) {
-    let workload = pick(rng, &Vec::from_iter(Workload::lasting()));
-    let (node, seconds) = (pick(rng, &Node::ALL), rng.u32(5..90));
+    let workload = pick(rng, &Workload::lasting().collect::<Vec<_>>());
+    let node = pick(rng, &Node::ALL);
+    let seconds = rng.u32(5..90);
     let processes = [
         Process::ApiServer,
         Process::OperatorLeader,

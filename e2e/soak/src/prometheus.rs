@@ -45,7 +45,7 @@ pub(crate) fn watch(world: &World) -> Result<()> {
     let mut written = Value::Null;
     while world.tick(Duration::from_secs(2)) {
         ensure!(!prometheus.has_exited(), "Prometheus exited: {}", prometheus.log_tail());
-        let targets = Value::from_iter(runtime::lock(&world.pods).iter().filter_map(target));
+        let targets: Value = runtime::lock(&world.pods).iter().filter_map(target).collect();
         if targets != written {
             files::write_atomic(&directory.join("targets.json"), targets.to_string().as_bytes())?;
             written = targets;
@@ -88,7 +88,8 @@ fn firing_alerts() -> Result<Vec<State>> {
 fn parse_alert(labels: &Value) -> Option<State> {
     let name = labels["alertname"].as_str().filter(|name| windows::reports_outages(name))?;
     let pod = labels["pod"].as_str().unwrap_or_default();
-    let subject = match labels["namespace"].as_str().and_then(Tier::from_protected_namespace) {
+    let namespace = labels["workload_namespace"].as_str().or(labels["namespace"].as_str());
+    let subject = match namespace.and_then(Tier::from_protected_namespace) {
         Some(tier) => {
             let workload =
                 Workload::ALL.into_iter().find(|workload| pod.starts_with(&workload.name()));

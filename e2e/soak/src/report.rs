@@ -60,7 +60,8 @@ pub(crate) fn summary(history: &History) -> String {
         all.filter(move |it| it.twin == twin && it.span.start >= history.ready_at)
     };
     let mut lines = Vec::from(Twin::BOTH.map(|twin| {
-        let (failed, all) = (history.failures(twin).count(), requests(twin).count());
+        let failed = history.failures(twin).count();
+        let all = requests(twin).count();
         format!("{}: {failed} of {all} requests failed", twin.name())
     }));
     let mut extra = Vec::from_iter(verdict::count_extra_outage(history));
@@ -81,7 +82,7 @@ pub(crate) fn summary(history: &History) -> String {
     lines.push(format!("{share} % of the traffic was outside all windows"));
     let plain: u64 = history.plain_packets.values().sum();
     lines.push(format!("the captures read {plain} marked packets of the plain copy"));
-    let kinds = BTreeSet::from_iter(history.attempts.iter().map(|it| it.0));
+    let kinds: BTreeSet<_> = history.attempts.iter().map(|it| it.0).collect();
     lines.push(format!("{} denied connections were tried: {kinds:?}", history.attempts.len()));
     lines.join("\n")
 }

@@ -33,7 +33,8 @@ impl Client {
     }
 
     pub(crate) fn request(&mut self) -> Result<()> {
-        let (server, payload) = (self.server, &self.payload);
+        let server = self.server;
+        let payload = &self.payload;
         match self.kind {
             Kind::Http | Kind::Job => {
                 let payload = format!("{payload:-<HTTP_PAYLOAD_BYTES$}");
@@ -100,7 +101,8 @@ fn connect(server: SocketAddr) -> Result<TcpStream> {
 
 /// Sends an HTTP/1.0 request and returns the body of the response.
 pub(crate) fn http(server: SocketAddr, request: &str) -> Result<String> {
-    let (mut stream, mut response) = (connect(server)?, String::new());
+    let mut stream = connect(server)?;
+    let mut response = String::new();
     stream.write_all(request.as_bytes()).context("send")?;
     stream.read_to_string(&mut response).context("receive")?;
     match response.split_once("\r\n\r\n") {

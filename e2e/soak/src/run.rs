@@ -128,7 +128,8 @@ fn perform_events(world: &World, events: &[Event], start: f64) {
 }
 
 fn perform_event(world: &World, event: &Event) {
-    let (name, start) = (format!("event {}: {}", event.at, event.action), world.now());
+    let name = format!("event {}: {}", event.at, event.action);
+    let start = world.now();
     world.note(name.clone());
     if let Err(error) = actions::perform(world, &event.action).context(name.clone()) {
         world.fail(&error);
@@ -171,7 +172,7 @@ fn conclude(world: &World) -> Result<bool> {
     let history = world.history();
     let violations = verdict::violations(&history);
     let timeline = report::timeline(world, &history, &violations);
-    let text = String::from_iter(timeline.iter().map(|(_, line)| line.as_str()));
+    let text: String = timeline.iter().map(|(_, line)| line.as_str()).collect();
     fs::write(world.output.join("timeline.txt"), text)?;
     if let Some(first) = violations.first() {
         save_sysdump(world);

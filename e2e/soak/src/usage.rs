@@ -101,12 +101,14 @@ impl Usage {
             processes::run(in_network_of(member, "nft").args(["--json", "list", "ruleset"]))?;
         let ruleset: Value = serde_json::from_str(&ruleset)?;
         let objects = ruleset["nftables"].as_array().context("no ruleset")?;
-        let (mut current, mut overdue) = (0, 0);
+        let mut current = 0;
+        let mut overdue = 0;
         let is_old = age(member)? > FORMER_MEMBER_SECONDS;
         for set in objects.iter().filter_map(|it| it.get("set").or(it.get("map"))) {
             let elements = set["elem"].as_array().into_iter().flatten();
             if set["name"].as_str().is_some_and(|it| it.starts_with("former_")) {
-                let (now, history) = (world.now(), world.history());
+                let now = world.now();
+                let history = world.history();
                 overdue +=
                     elements.filter(|it| is_old && is_overdue(it, &history.addresses, now)).count();
             } else {
@@ -131,7 +133,8 @@ impl Usage {
 
     /// Returns a table of both measurements, or fails with the rows that have grown.
     pub(crate) fn compare(&self, after: &Self) -> Result<String> {
-        let (mut table, mut grown) = (Vec::new(), Vec::new());
+        let mut table = Vec::new();
+        let mut grown = Vec::new();
         for (key @ (owner, resource), after) in &after.0 {
             let before = self.0.get(key).copied().unwrap_or_default();
             let row = format!("{owner} {resource:?}: {before} before, {after} after");

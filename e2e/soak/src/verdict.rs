@@ -18,12 +18,15 @@ const LEAD: f64 = 10.0;
 const MAX_GAP: f64 = 10.0;
 /// An outage of this many seconds must be reported.
 const LASTING: f64 = 60.0;
+/// From this many seconds into an outage until its end, a list must have a problem.
+const MAX_GREEN: f64 = 120.0;
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) enum Check {
     Plaintext,
     Outage,
     Unreported,
+    Green,
     Denied,
     Run,
 }
@@ -59,9 +62,9 @@ pub(crate) fn violations(history: &History) -> Vec<Violation> {
 fn plaintext(history: &History) -> Vec<Violation> {
     let leaks = history.plaintext.iter().filter(|packet| {
         // The limits page states that these send plaintext to pods that go away.
-        let old_sidecar =
+        let mut old_sidecar =
             packet.source.iter().flat_map(|it| history.spans(&State::OldSidecar(*it)));
-        let is_known = { old_sidecar }.any(|it| it.contains(Span::at(packet.time)));
+        let is_known = old_sidecar.any(|it| it.contains(Span::at(packet.time)));
         let mut tiers = packet.kind.tiers().iter();
         !is_known && tiers.all(|tier| is_encrypted(history, *tier, Span::at(packet.time)))
     });
@@ -117,11 +120,10 @@ fn denied(history: &History) -> Vec<Violation> {
 
 fn outages(history: &History) -> Vec<Violation> {
     let plain = group_failures(history.failures(Twin::Plain));
-    let own = Vec::from_iter(
-        history
-            .failures(Twin::Protected)
-            .filter(|request| !is_beside_twin(&plain, request.flow, request.span)),
-    );
+    let own: Vec<_> = history
+        .failures(Twin::Protected)
+        .filter(|request| !is_beside_twin(&plain, request.flow, request.span))
+        .collect();
     let allowances = Allowances::new(history);
     let unexpected = own.iter().copied().filter(|it| !allowances.cover(it));
     let unexpected = group_failures(unexpected).into_iter().map(|outage| Violation {
@@ -132,10 +134,16 @@ fn outages(history: &History) -> Vec<Violation> {
             outage.count, outage.key, outage.first
         ),
     });
-    let lasting = group_failures(own.iter().copied()).into_iter();
-    let lasting =
-        lasting.filter(|it| it.key != Flow::JOB && it.span.end - it.span.start >= LASTING);
-    let unreported = lasting.filter_map(|outage| {
+    let mut lasting = group_failures(own.iter().copied());
+    lasting.retain(|it| it.key != Flow::JOB && it.span.end - it.span.start >= LASTING);
+    let green = lasting.iter().filter_map(|outage| {
+        Some(Violation {
+            check: Check::Green,
+            span: find_green_moment(history, outage)?,
+            description: format!("{} had long failed, but no status listed a problem", outage.key),
+        })
+    });
+    let unreported = lasting.iter().filter_map(|outage| {
         Some(Violation {
             check: Check::Unreported,
             span: outage.span,
@@ -146,7 +154,23 @@ fn outages(history: &History) -> Vec<Violation> {
             ),
         })
     });
-    unexpected.chain(unreported).collect()
+    unexpected.chain(unreported).chain(green).collect()
+}
+
+/// Without an operator or an API server, the commands say that instead of showing the lists.
+fn find_green_moment(history: &History, outage: &Series<Flow>) -> Option<Span> {
+    let namespaces = outage.key.kind.tiers().iter().map(|tier| Subject::Namespace(*tier));
+    let mut reported = Vec::new();
+    for subject in namespaces.chain([Subject::KeyServers]) {
+        reported.extend(history.spans(&State::Problem(subject)));
+    }
+    for dependency in [Dependency::Operator, Dependency::ApiServer] {
+        let downtimes = downtimes(history, dependency).into_iter();
+        reported.extend(downtimes.map(|down| down.widen(0.0, Window::Failover.seconds())));
+    }
+    let seconds = (0_u32..).map(|second| outage.span.start + MAX_GREEN + f64::from(second));
+    let mut moments = seconds.take_while(|time| *time < outage.span.end).map(Span::at);
+    moments.find(|moment| !reported.iter().any(|span| span.contains(*moment)))
 }
 
 /// Returns whether one of the `plain` outages explains a failure of the protected `flow`.
@@ -213,7 +237,7 @@ fn missing_report(
     };
     let states =
         history.states.iter().filter(|(_, spans)| spans.iter().any(|span| span.overlaps(outage)));
-    let during = Vec::from_iter(states.map(|(state, _)| state));
+    let during: Vec<_> = states.map(|(state, _)| state).collect();
     let has_alert = during
         .iter()
         .any(|state| matches!(state, State::Alert(_, subject) if is_about_flow(subject)));

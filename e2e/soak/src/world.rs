@@ -192,11 +192,11 @@ impl World {
     pub(crate) fn member_of(&self, pod: &Pod) -> Option<ProcessRecord> {
         let network = network_of(processes_of(pod, "pause").pop()?)?;
         let agents = self.pods_with_label("getvpn.dev/role", "node-agent");
-        let candidates = agents
+        let mut candidates = agents
             .iter()
             .chain([pod])
             .flat_map(|it| pod_processes(&it.uid().unwrap_or_default(), None));
-        { candidates }.find(|it| is_member(*it) && network_of(*it) == Some(network))
+        candidates.find(|it| is_member(*it) && network_of(*it) == Some(network))
     }
 
     /// Returns the pods of a workload, the newest first.

@@ -67,7 +67,8 @@ impl ApiClient {
     /// Returns an object or a list. Takes `kubectl get` arguments:
     /// `[-n NAMESPACE] KIND [NAME] [-l SELECTOR] [--field-selector=SELECTOR]`, also with `KIND/NAME`.
     pub(super) fn get(&self, arguments: &[&str]) -> Result<Value> {
-        let (mut namespace, mut words) = (None, Vec::new());
+        let mut namespace = None;
+        let mut words = Vec::new();
         let mut list = ListParams::default();
         let mut rest = arguments.iter().copied();
         while let Some(argument) = rest.next() {

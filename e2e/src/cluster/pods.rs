@@ -48,7 +48,8 @@ pub fn find_pod_pid(pod: &Value, program: Option<&str>) -> Result<i32> {
     let oldest = pod_processes(uid, program).into_iter().next();
     oldest.map(|process| process.pid).with_context(|| {
         let runs = program.map(|program| format!(" that runs {program}"));
-        let (name, runs) = (&pod["metadata"]["name"], runs.unwrap_or_default());
+        let name = &pod["metadata"]["name"];
+        let runs = runs.unwrap_or_default();
         format!("no process of pod {name} was found{runs}")
     })
 }
@@ -81,7 +82,8 @@ impl PodNetns {
         // Remove any stale mount left by a killed test.
         unmount_netns(&path);
         File::create(&path).with_context(|| format!("cannot create {}", path.display()))?;
-        let (netns, none) = (format!("/proc/{pid}/ns/net"), None::<&str>);
+        let netns = format!("/proc/{pid}/ns/net");
+        let none = None::<&str>;
         mount(Some(&*netns), &path, none, MsFlags::MS_BIND, none)
             .with_context(|| format!("cannot bind-mount the network namespace of {pod}"))?;
         Ok(Self { name, path })

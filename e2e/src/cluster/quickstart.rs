@@ -94,7 +94,8 @@ impl<'a> Quickstart<'a> {
         arguments.extend(self.workloads.iter().map(|[namespace, ..]| namespace));
         arguments.push("--hold-seconds=5");
         progress.begin_step(&format!("kubectl getvpn {}", arguments.join(" ")));
-        let (started, kubeconfig) = (Instant::now(), self.cluster.paths.kubeconfig());
+        let started = Instant::now();
+        let kubeconfig = self.cluster.paths.kubeconfig();
         processes::run(Command::new(plugin).env("KUBECONFIG", kubeconfig).args(arguments))?;
         progress.finish_step(&format!("{:.1} s", started.elapsed().as_secs_f64()));
 

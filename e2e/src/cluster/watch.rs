@@ -124,7 +124,8 @@ impl PacketClassifier {
         let Some(packet) = packet.filter(|it| !self.ignored_sources.contains(&it.source)) else {
             return;
         };
-        let (source, destination) = (packet.source, packet.destination);
+        let source = packet.source;
+        let destination = packet.destination;
         let ports = self.ports(frame, &packet);
         if canary {
             *self.counts.canary_by_hosts.entry((source, destination)).or_default() += 1;
@@ -159,7 +160,8 @@ impl PacketClassifier {
 /// `frame` is an Ethernet frame with an IPv4 packet.
 fn is_announcement(frame: &[u8], protocol: u8) -> bool {
     let word = |at: usize| Some(u16::from_be_bytes(*frame.get(14 + at..)?.first_chunk()?));
-    let (length, magic) = (word(2), Some(ANNOUNCEMENT_MAGIC));
+    let length = word(2);
+    let magic = Some(ANNOUNCEMENT_MAGIC);
     match protocol {
         protocol::TCP => {
             length == Some(40) && matches!(word(32), Some(0x5002 | 0x5004)) && word(34) == magic

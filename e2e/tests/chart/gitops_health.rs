@@ -258,8 +258,8 @@ fn flux_applies_groups_before_protected_applications() {
 /// Self-healing would undo a Pod Security label that someone raises by hand.
 #[test]
 fn both_examples_install_node_agents_in_a_namespace_that_admits_them() {
-    let (argo, flux) =
-        (read_documents("argocd/application.yaml"), read_documents("flux/operator/operator.yaml"));
+    let argo = read_documents("argocd/application.yaml");
+    let flux = read_documents("flux/operator/operator.yaml");
     for (values, namespace) in [
         (
             &argo[0]["spec"]["source"]["helm"]["valuesObject"],

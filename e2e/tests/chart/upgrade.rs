@@ -23,7 +23,10 @@ fn reused_values_of_every_release_render_like_current_defaults() {
         // Helm keeps the agents' earlier requests, which cannot be told from a user's own.
         let text = fs::read_to_string(release.join("values.yaml")).expect("values");
         let requests = &parse_documents(&text)[0]["nodeAgent"]["resources"]["requests"];
-        let kept: Vec<String> = (requests.as_object().into_iter().flatten())
+        let kept: Vec<String> = requests
+            .as_object()
+            .into_iter()
+            .flatten()
             .filter_map(|(name, value)| Some((name, value.as_str()?)))
             .map(|(name, value)| format!("nodeAgent.resources.requests.{name}={value}"))
             .collect();

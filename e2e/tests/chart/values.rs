@@ -83,7 +83,8 @@ fn image_source_is_required_on_install_but_not_on_upgrade() {
 #[test]
 #[ignore = "needs helm"]
 fn a_published_chart_names_its_registry_unless_the_user_names_a_source() {
-    let (helm, copy) = (Helm::find(), tempfile::tempdir().expect("a directory"));
+    let helm = Helm::find();
+    let copy = tempfile::tempdir().expect("a directory");
     let chart = copy.path().join("getvpn");
     let mut cp = std::process::Command::new("cp");
     processes::run(cp.arg("-R").arg(crate::render::repo_root().join("charts/getvpn")).arg(&chart))

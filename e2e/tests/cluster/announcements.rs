@@ -29,7 +29,8 @@ type Flow = (usize, usize, usize);
 
 fn all_flows() -> impl Iterator<Item = Flow> {
     let pairs = (0..PODS.len()).flat_map(|from| (0..PODS.len()).map(move |to| (from, to)));
-    (pairs.filter(|(from, to)| from != to))
+    pairs
+        .filter(|(from, to)| from != to)
         .flat_map(|(from, to)| (0..SERVICES.len()).map(move |service| (from, to, service)))
 }
 
@@ -122,8 +123,8 @@ impl<'a> Scenario<'a> {
         std::thread::scope(|scope| {
             let attempt =
                 |flow| scope.spawn(move || self.passes(flow, unused_port()).then_some(flow));
-            let attempts = Vec::from_iter(all_flows().map(attempt)).into_iter();
-            (attempts.filter_map(|attempt| attempt.join().expect("no panic"))).collect()
+            let attempts = all_flows().map(attempt).collect::<Vec<_>>().into_iter();
+            attempts.filter_map(|attempt| attempt.join().expect("no panic")).collect()
         })
     }
 
@@ -132,7 +133,7 @@ impl<'a> Scenario<'a> {
             let found = self.measure();
             let differing =
                 all_flows().filter(|flow| found.contains(flow) != expected.contains(flow));
-            let differing = Vec::from_iter(differing);
+            let differing: Vec<_> = differing.collect();
             ensure!(differing.is_empty(), "these differ: {differing:?}");
             Ok(Some(()))
         };
@@ -147,7 +148,7 @@ impl<'a> Scenario<'a> {
             direction.to_lowercase(): rules,
         });
         let policy = json!({ "apiVersion": "networking.k8s.io/v1", "kind": "NetworkPolicy", "metadata": { "name": name }, "spec": spec });
-        (self.namespaces[PODS[pod].1].apply(&policy.to_string())).expect("applied");
+        self.namespaces[PODS[pod].1].apply(&policy.to_string()).expect("applied");
     }
 
     fn delete_policies(&self) {
@@ -161,11 +162,12 @@ impl<'a> Scenario<'a> {
     /// they deny everything from `web` to `api`, but not the other way.
     fn generate_policies(&self, seed: u64) -> Vec<Flow> {
         self.delete_policies();
-        let (mut rng, mut allowed) = (Rng::new(seed, 0), Vec::from_iter(all_flows()));
+        let mut rng = Rng::new(seed, 0);
+        let mut allowed: Vec<_> = all_flows().collect();
         for (direction, side) in [("Ingress", "from"), ("Egress", "to")] {
             let mut choose_rule = || (rng.below(PODS.len()), rng.below(SERVICES.len() + 2));
-            let (mut rules, mut subject) =
-                (Vec::from([(); 3].map(|()| choose_rule())), rng.below(3));
+            let mut rules = Vec::from([(); 3].map(|()| choose_rule()));
+            let mut subject = rng.below(3);
             if seed == 0 {
                 (rules, subject) = match direction {
                     "Ingress" => (vec![(2, SERVICES.len())], 1),
@@ -174,11 +176,13 @@ impl<'a> Scenario<'a> {
             }
             let render = |&(peer, service): &(usize, usize)| {
                 let pods = json!({ "matchLabels": { "app": PODS[peer].0 } });
-                let ports = (SERVICES.get(service).into_iter())
+                let ports = SERVICES
+                    .get(service)
+                    .into_iter()
                     .map(|(protocol, port)| json!({ "protocol": protocol, "port": port }));
-                json!({ side: [{ "namespaceSelector": {}, "podSelector": pods }], "ports": Vec::from_iter(ports) })
+                json!({ side: [{ "namespaceSelector": {}, "podSelector": pods }], "ports": ports.collect::<Vec<_>>() })
             };
-            let rendered = Vec::from_iter(rules.iter().map(render));
+            let rendered: Vec<_> = rules.iter().map(render).collect();
             self.apply_policy(subject, &direction.to_lowercase(), direction, &rendered);
             allowed.retain(|&(from, to, used)| {
                 let (local, remote) = if side == "from" { (to, from) } else { (from, to) };
@@ -201,7 +205,8 @@ impl<'a> Scenario<'a> {
     fn start_load(&self) -> Load {
         let mut load = Load::default();
         for (from, to) in [(0, 1), (1, 0), (0, 2)] {
-            let (from, to) = (&self.pods[from].network, self.pods[to].server());
+            let from = &self.pods[from].network;
+            let to = self.pods[to].server();
             load.add_persistent_client(from, to, false);
             load.add_persistent_client(from, to, true);
             load.add_reconnecting_client(from, to);
@@ -234,7 +239,7 @@ impl<'a> Scenario<'a> {
                     assert_eq!(self.measure(), allowed, "during `protect`");
                 }
             });
-            let result = (self.group).run(
+            let result = self.group.run(
                 "protect",
                 &self.protected(),
                 &["--announce-flows", "--timeout=90s"],
@@ -252,20 +257,20 @@ impl<'a> Scenario<'a> {
     fn a_reused_port_follows_a_new_deny(&self) {
         let flow = (0, 1, 0);
         self.delete_policies();
-        self.wait_for_matrix("no policies", &Vec::from_iter(all_flows()));
+        self.wait_for_matrix("no policies", &all_flows().collect::<Vec<_>>());
         assert!(self.passes(flow, 20_000) && self.passes(flow, 20_000));
         self.apply_policy(1, "deny", "Ingress", &[]);
-        let allowed = Vec::from_iter(all_flows().filter(|(_, to, _)| *to != 1));
+        let allowed: Vec<_> = all_flows().filter(|(_, to, _)| *to != 1).collect();
         self.wait_for_matrix("a new deny", &allowed);
         assert!(!self.passes(flow, 20_000));
         self.delete_policies();
-        self.wait_for_matrix("no policies", &Vec::from_iter(all_flows()));
+        self.wait_for_matrix("no policies", &all_flows().collect::<Vec<_>>());
     }
 
     /// Takes the announcements away from a policy that only they enforce, and then gives them back.
     fn a_policy_applies_throughout_the_way_back(&self) {
         self.apply_policy(1, "deny", "Ingress", &[]);
-        let allowed = Vec::from_iter(all_flows().filter(|(_, to, _)| *to != 1));
+        let allowed: Vec<_> = all_flows().filter(|(_, to, _)| *to != 1).collect();
         self.wait_for_matrix("a new deny", &allowed);
         let wait_for_group = |is_reached: &dyn Fn(&Value) -> bool| {
             let check = || {
@@ -288,12 +293,13 @@ impl<'a> Scenario<'a> {
         set_mode("Ignore");
         wait_for_group(&|status| status["flowAnnouncements"] == "Enforced");
         self.delete_policies();
-        self.wait_for_matrix("no policies", &Vec::from_iter(all_flows()));
+        self.wait_for_matrix("no policies", &all_flows().collect::<Vec<_>>());
     }
 
     /// Makes `web` omit its announcements, and then sends one late.
     fn a_flow_waits_for_its_announcement(&self) {
-        let (client, server) = (&self.pods[0], &self.pods[1]);
+        let client = &self.pods[0];
+        let server = &self.pods[1];
         let omit = format!(
             "table ip omit {{ chain c {{ type filter hook output priority 0; \
              ip ttl 64 ip id {MAGIC} ip length <= 40 drop; }}; }}"
@@ -326,7 +332,7 @@ impl<'a> Scenario<'a> {
             }
             // The ESP is on its way. Let it arrive well before its announcement.
             std::thread::sleep(Duration::from_millis(50));
-            (raw.send_to(&announcement.concat(), &server.server().into())).expect("sent");
+            raw.send_to(&announcement.concat(), &server.server().into()).expect("sent");
             assert!(request.join().expect("no panic"), "the datagram was lost");
         });
         run_inside(client, "nft", &["delete table ip omit"]);
@@ -348,11 +354,12 @@ impl<'a> Scenario<'a> {
         drop((load, unannounced));
 
         // A datagram to a member that restarts is lost, as it is without announcements.
-        let (client, server) = (&self.pods[0].network.name, self.pods[1].server());
+        let client = &self.pods[0].network.name;
+        let server = self.pods[1].server();
         let stream = load::connect(client, server).expect("connected");
         send_signal(self.pods[1].network.member_pid().expect("a member"), "-9");
         load::request(&stream).expect("a response");
-        self.wait_for_matrix("after a restart", &Vec::from_iter(all_flows()));
+        self.wait_for_matrix("after a restart", &all_flows().collect::<Vec<_>>());
 
         let load = self.start_load();
         load.check("opened");
@@ -363,7 +370,7 @@ impl<'a> Scenario<'a> {
             let entries = processes::run(list.args(["-L", "-p", "tcp", "--sport", &port]));
             assert!(!entries.expect("conntrack").contains("SYN_SENT"));
         }
-        (self.group).expect("unprotect", &self.protected(), &[], (0, ""));
+        self.group.expect("unprotect", &self.protected(), &[], (0, ""));
         load.check("unprotected");
     }
 
@@ -374,12 +381,12 @@ impl<'a> Scenario<'a> {
             run_inside(&self.pods[0], "ping", &["-c1", "-W5", &address])
         };
         let rehearsal = ["--announce-flows", "--rehearse"];
-        (self.group).expect("protect", &self.protected(), &rehearsal, (0, "found nothing"));
+        self.group.expect("protect", &self.protected(), &rehearsal, (0, "found nothing"));
         ping();
         let problem = "to `api` ICMP";
         wait_for_condition(&self.namespaces[1], "groupmember/protected", "Migrated", problem);
         let flags = ["--announce-flows", "--allow-protocol=icmp"];
-        (self.group).expect("protect", &self.protected(), &flags, (0, "is encrypted"));
+        self.group.expect("protect", &self.protected(), &flags, (0, "is encrypted"));
         ping();
     }
 }

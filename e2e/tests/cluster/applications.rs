@@ -83,10 +83,11 @@ impl Script {
     /// Compares all rounds so far, and one that starts now, with `plain`. Returns the experiments
     /// that differ in that last round.
     fn compare(&self, plain: &Round, phase: &str) -> BTreeSet<String> {
-        let mut rounds = Vec::from_iter(self.rounds.try_iter());
+        let mut rounds: Vec<_> = self.rounds.try_iter().collect();
         rounds.extend([self.next_round(), self.next_round()]);
         println!("{phase}: {} rounds of {} experiments", rounds.len(), plain.len());
-        let (mut different, mut unexpected) = (Round::new(), BTreeSet::new());
+        let mut different = Round::new();
+        let mut unexpected = BTreeSet::new();
         for (number, round) in rounds.into_iter().enumerate() {
             different = round;
             different.retain(|name, result| plain[name] != *result);
@@ -177,7 +178,8 @@ fn protect_programs(cluster: &Cluster, name: &str, others: &[&str], check_others
     addresses["stream"] = json!(true);
     let inside = Script::call(&client.0, &addresses);
 
-    let (plugin, group) = (Plugin::new(&home), format!("{}/all", home.name));
+    let plugin = Plugin::new(&home);
+    let group = format!("{}/all", home.name);
     let run = |command: &str, options: &[&str]| {
         let arguments = [&[command, "namespace", "--timeout=5m", name], others, options].concat();
         let (code, output, error) = plugin.run(&arguments, None);

@@ -171,7 +171,7 @@ impl<'a> Bench<'a> {
     fn run(&self, command: &str, flags: &[&str]) -> Option<i32> {
         let output = self.relay.watch(&mut self.build_command(command, flags));
         let text = String::from_utf8_lossy(&[output.stdout, output.stderr].concat()).into_owned();
-        let lines = Vec::from_iter(text.lines());
+        let lines: Vec<_> = text.lines().collect();
         let end = lines[lines.len().saturating_sub(4)..].join("\n    ");
         println!("  $ {command}: {}\n    {end}", output.status);
         output.status.code()
@@ -185,7 +185,8 @@ impl<'a> Bench<'a> {
     fn wait_for(&self, expected: &Facts, situation: &str) {
         let check = || {
             let found = self.read_facts();
-            let (extra, missing) = (&found - expected, expected - &found);
+            let extra = &found - expected;
+            let missing = expected - &found;
             ensure!(found == *expected, "unexpected: {extra:#?}\nmissing: {missing:#?}");
             Ok(Some(()))
         };
@@ -198,7 +199,11 @@ impl<'a> Bench<'a> {
         for command in row.undo {
             match self.expand(command).strip_prefix("kubectl ") {
                 Some(rest) => drop(
-                    self.sites.west.cluster.kubectl(&Vec::from_iter(rest.split(' '))).expect(rest),
+                    self.sites
+                        .west
+                        .cluster
+                        .kubectl(&rest.split(' ').collect::<Vec<_>>())
+                        .expect(rest),
                 ),
                 None => _ = self.run(command, &[]),
             }
@@ -224,7 +229,7 @@ impl<'a> Bench<'a> {
 
     fn check_permissions(&self, ends: &Ends<'_>, requests: &[Request]) {
         let row = ends.row;
-        let all = BTreeSet::from_iter(requests.iter().map(|request| &request.permission));
+        let all: BTreeSet<_> = requests.iter().map(|request| &request.permission).collect();
         for permission in all.into_iter().step_by(row.stride.div_ceil(3)) {
             println!("{}: without {permission:?}", row.command);
             user::grant_all_but(self.sites, permission);
@@ -298,9 +303,8 @@ fn the_table_has_every_command_that_changes_a_cluster() {
     let plugin = <kubectl_getvpn::cli::Arguments as clap::CommandFactory>::command();
     for command in plugin.get_subcommands().filter(|command| !command.is_hide_set()) {
         let name = command.get_name();
-        let mut names = Vec::from_iter(
-            command.get_subcommands().map(|inner| format!("{name} {}", inner.get_name())),
-        );
+        let mut names: Vec<_> =
+            command.get_subcommands().map(|inner| format!("{name} {}", inner.get_name())).collect();
         if names.is_empty() || OTHER_COMMANDS.contains(&name) {
             names = vec![name.to_owned()];
         }
@@ -320,5 +324,5 @@ fn no_command_leaves_anything_weaker_than_the_user_asked_for() {
     let rows = TABLE.iter().skip_while(|row| !row.command.starts_with(&first));
     // Each row prepares its own state, so one failure need not hide the others.
     let failed = rows.filter(|row| catch_unwind(AssertUnwindSafe(|| bench.check(row))).is_err());
-    assert_eq!(Vec::from_iter(failed.map(|row| row.command)), [""; 0]);
+    assert_eq!(failed.map(|row| row.command).collect::<Vec<_>>(), [""; 0]);
 }

@@ -54,7 +54,7 @@ fn plugin_keeps_exit_codes_and_json_paths_of_every_release() {
     let mut interface = Interface::default();
     Cluster::wait_for("every recorded path", Duration::from_secs(90), || {
         for command in READ_ONLY_COMMANDS {
-            let (code, output, _) = plugin.run(&Vec::from_iter(command.split(' ')), None);
+            let (code, output, _) = plugin.run(&command.split(' ').collect::<Vec<_>>(), None);
             interface.add_command(command, code, &output);
         }
         interface.check("cluster.txt").map(Some)

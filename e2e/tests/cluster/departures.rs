@@ -131,7 +131,8 @@ impl<'a> Application<'a> {
         let path = format!("/api/v1/namespaces/{}/pods/{name}/eviction", self.namespace.name);
         let eviction =
             json!({ "apiVersion": "policy/v1", "kind": "Eviction", "metadata": { "name": name } });
-        (self.namespace.cluster)
+        self.namespace
+            .cluster
             .kubectl_with_input(&["create", "--raw", &path, "-f", "-"], &eviction.to_string())
             .expect("evicted");
     }
@@ -189,7 +190,8 @@ impl Drop for LostNode<'_> {
 
 fn remove_servers(all: &[Application<'_>; 3], capture: &ClusterCapture) {
     let [protected @ .., control] = all;
-    let (cluster, force) = (control.namespace.cluster, ["--force", "--grace-period=0"]);
+    let cluster = control.namespace.cluster;
+    let force = ["--force", "--grace-period=0"];
     // All copies send in turn, so the others have sent as much when the control's payload is seen.
     let wait_for_control = |servers: &[&str]| {
         let before = capture.counts().canary_by_hosts;

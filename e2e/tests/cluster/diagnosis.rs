@@ -1,5 +1,8 @@
 //! Tests that `kubectl getvpn diagnose` names the cause of a fault.
 
+mod faults;
+mod scene;
+
 use std::time::Duration;
 
 use anyhow::ensure;
@@ -40,4 +43,43 @@ spec:
     })
     .expect("named");
     assert!(!findings.contains("logs"), "{findings}");
+}
+
+mod alone {
+    use super::faults::{FAULTS, send_one_way};
+    use super::scene::Scene;
+    use super::*;
+
+    /// `GETVPN_FAULTS` selects the faults whose name contains one of its comma-separated words.
+    #[test]
+    #[ignore = "needs a cluster"]
+    fn each_planted_fault_is_named_first_and_ends_with_its_repair() {
+        let cluster = Cluster::connect().expect("a cluster");
+        let scene = Scene::new(&cluster);
+        let selection = std::env::var("GETVPN_FAULTS").unwrap_or_default();
+        let selected = FAULTS
+            .iter()
+            .filter(|fault| selection.split(',').any(|word| fault.name.contains(word)));
+        let mut failures = Vec::new();
+        for fault in selected {
+            let started = runtime::clock::now();
+            let repair = (fault.plant)(&scene);
+            let named = scene.wait_for_cause(fault.reason, fault.words);
+            let named_after = started.elapsed();
+            drop(repair);
+            scene.wait_for_health().expect(fault.name);
+            let named = named.map_err(|error| format!("{error:#}"));
+            println!(
+                "{}: {named:?} after {named_after:.0?}, over after {:.0?}",
+                fault.name,
+                started.elapsed()
+            );
+            failures.extend(named.err().map(|error| format!("{}: {error}", fault.name)));
+        }
+        assert!(failures.is_empty(), "{}", failures.join("\n\n"));
+        let flow = send_one_way(&scene);
+        scene.diagnose_without_problems("a one-way flow", || true);
+        drop(flow);
+        scene.roll_out_without_problems();
+    }
 }

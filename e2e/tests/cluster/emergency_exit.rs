@@ -41,7 +41,8 @@ impl<'a> Applications<'a> {
         cluster.kubectl(&unlabel).expect("labelled");
         let mut items = Vec::new();
         for (app, node) in nodes {
-            let (metadata, labels) = (json!({ "name": app }), json!({ "app": app }));
+            let metadata = json!({ "name": app });
+            let labels = json!({ "app": app });
             let mut pod = restricted_pod_spec("", &["sleep", "86400"]);
             pod["nodeSelector"] = json!({ "kubernetes.io/hostname": NODES[*node] });
             pod["terminationGracePeriodSeconds"] = json!(1);
@@ -94,7 +95,7 @@ impl<'a> Applications<'a> {
     fn wait_for_condition(&self, kind: &str, part: &str) {
         let path = format!("jsonpath={{.status.conditions[?(@.type=='{kind}')].message}}");
         Cluster::wait_for(part, TIMEOUT, || {
-            let message = (self.0).kubectl(&["get", "groupmember", "protected", "-o", &path])?;
+            let message = self.0.kubectl(&["get", "groupmember", "protected", "-o", &path])?;
             assert!(!message.contains("rolled back"), "{message}");
             ensure!(message.contains(part), "{message}");
             Ok(Some(()))
@@ -223,7 +224,8 @@ mod alone {
         sidecars.run("protect", &[GROUP_FLAG, "--placement=sidecar"]);
         on_nodes.run("protect", &[&other.0.name, GROUP_FLAG]);
         let [web, db] = ["web", "db"].map(|it| on_nodes.serve(it));
-        let (api, stays) = (sidecars.serve("api"), other.serve("stays"));
+        let api = sidecars.serve("api");
+        let stays = other.serve("stays");
         let pairs = [(&web, &db), (&web, &api), (&api, &db)];
         let wait_for_traffic = || pairs.iter().for_each(|(a, b)| a.wait_until_it_reaches(b));
         wait_for_traffic();
@@ -285,7 +287,8 @@ mod alone {
         let nodes = [("web", 0), ("db", 0), ("lost", 1)];
         let shop = Applications::create(cluster, "e2e-exit-dead", &nodes);
         let [web, db, lost] = ["web", "db", "lost"].map(|it| shop.serve(it));
-        let (mut load, mut doomed) = (Load::default(), Load::default());
+        let mut load = Load::default();
+        let mut doomed = Load::default();
         web.call(&db, &mut load);
         web.call(&lost, &mut doomed);
         std::thread::scope(|scope| {
@@ -316,10 +319,13 @@ mod alone {
         let front = Applications::create(cluster, "e2e-exit-front", &[("web", 0)]);
         let back = Applications::create(cluster, "e2e-exit-back", &[("db", 0), ("api", 1)]);
         front.run("protect", &[&back.0.name, GROUP_FLAG]);
-        let (web, db, evicted) = (front.serve("web"), back.serve("db"), back.serve("api"));
+        let web = front.serve("web");
+        let db = back.serve("db");
+        let evicted = back.serve("api");
         let capture = ClusterCapture::start(cluster, &*NODES).expect("captures");
         capture.add_members([&web, &db, &evicted].map(|it| it.address.ip()));
-        let (mut load, mut doomed) = (Load::default(), Load::default());
+        let mut load = Load::default();
+        let mut doomed = Load::default();
         web.call(&db, &mut load);
         db.call(&web, &mut load);
         web.call(&evicted, &mut doomed);

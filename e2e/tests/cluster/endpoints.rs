@@ -48,7 +48,8 @@ fn sample_responders(client: &EchoPod, service: IpAddr) -> BTreeSet<u8> {
 
 /// Generates a Service and its EndpointSlices. `servers` are addresses with their nodes.
 fn generate(seed: u64, servers: &[(IpAddr, &str)], zone: &str) -> Vec<Value> {
-    let (mut rng, name) = (Rng::new(seed, 0), format!("s{seed}"));
+    let mut rng = Rng::new(seed, 0);
+    let name = format!("s{seed}");
     let mut pick = |values: Value| {
         let values = values.as_array().expect("a list");
         values[rng.below(values.len())].clone()
@@ -109,8 +110,8 @@ fn a_member_chooses_the_same_endpoints_as_kube_proxy() {
     let node = cluster.json(&["node", NODES[0]]).expect("a node");
     let zone = node["metadata"]["labels"]["topology.kubernetes.io/zone"].as_str();
     let located = [0, 1, 2].map(|it| (servers[it].address, NODES[it.min(1)]));
-    let items =
-        Vec::from_iter((0..SERVICES).flat_map(|it| generate(it, &located, zone.unwrap_or("none"))));
+    let items: Vec<_> =
+        (0..SERVICES).flat_map(|it| generate(it, &located, zone.unwrap_or("none"))).collect();
     let list = json!({ "apiVersion": "v1", "kind": "List", "items": items });
     inside.apply(&list.to_string()).expect("applied");
     let services = cluster.items(&["-n", &inside.name, "services"]).expect("listed");

@@ -131,8 +131,8 @@ fn gateway_obtains_and_renews_certificate_with_own_account_and_registers() {
     namespace.apply(&binding.to_string()).expect("applied");
     namespace.wait_for_group_ready("wan", TIMEOUT).expect("key servers");
 
-    let (home, files) =
-        (tempfile::tempdir().expect("a directory"), tempfile::tempdir().expect("a directory"));
+    let home = tempfile::tempdir().expect("a directory");
+    let files = tempfile::tempdir().expect("a directory");
     let cert_dir = files.path().display().to_string();
     let certify = |plugin: &Plugin<'_>, member: &str| {
         plugin.run(&["member", "certificate", member, "--directory", &cert_dir], None)
@@ -146,7 +146,8 @@ fn gateway_obtains_and_renews_certificate_with_own_account_and_registers() {
     assert_eq!(code, 0, "{stderr}");
     let identity = format!("edge.{}.member.getvpn", namespace.name);
     assert!(stdout.contains(&identity) && stdout.contains("renew"), "{stdout}");
-    let (key, chain) = (read(files.path(), "member.key"), read(files.path(), "chain.pem"));
+    let key = read(files.path(), "member.key");
+    let chain = read(files.path(), "chain.pem");
     let mode = fs::metadata(files.path().join("member.key")).expect("the key file exists");
     assert_eq!(mode.permissions().mode() & 0o777, 0o600);
     let (code, _, stderr) = certify(&edge, "edge");

@@ -60,7 +60,7 @@ fn masquerade(cluster: &Cluster) -> OnDrop<'_> {
 }
 
 fn run(plugin: &Plugin<'_>, command: &str) -> String {
-    let (code, output, errors) = plugin.run(&Vec::from_iter(command.split(' ')), None);
+    let (code, output, errors) = plugin.run(&command.split(' ').collect::<Vec<_>>(), None);
     assert_eq!(code, 0, "{command}: {output}{errors}");
     output
 }
@@ -71,7 +71,7 @@ impl Scenario<'_> {
     }
 
     fn assert_refused(&self, command: &str, reason: &str) {
-        let (code, output, errors) = self.plugin.run(&Vec::from_iter(command.split(' ')), None);
+        let (code, output, errors) = self.plugin.run(&command.split(' ').collect::<Vec<_>>(), None);
         assert!(
             code == 2 && output.is_empty() && errors.contains(reason),
             "{command}: {code} {errors}"
@@ -125,7 +125,8 @@ impl Scenario<'_> {
     }
 
     fn join_under_load(&self) {
-        let (load, control) = (self.start_load(), self.capture());
+        let load = self.start_load();
+        let control = self.capture();
         load.check("before");
         assert!(control.finish().expect("a capture").plaintext > 0);
         for (machine, arguments) in [
@@ -258,8 +259,8 @@ impl Scenario<'_> {
         let replicas = cluster.operator_pods().expect("listed");
         let results = std::thread::scope(|scope| {
             let threads = [0, 1].map(|index| {
-                let (racer, mut token) =
-                    (&racers[index], serde_json::from_str::<Value>(&token).expect("JSON"));
+                let racer = &racers[index];
+                let mut token = serde_json::from_str::<Value>(&token).expect("JSON");
                 token["operator"] = json!([format!(
                     "{}:10252",
                     replicas[index]["status"]["podIP"].as_str().expect("an address")
@@ -276,14 +277,16 @@ impl Scenario<'_> {
     }
 
     fn boot_without_operator(&self) {
-        let (namespace, capture) = (&self.fixture.namespace, self.capture());
+        let namespace = &self.fixture.namespace;
+        let capture = self.capture();
         self.db.power_off();
-        let names = Vec::from_iter((0..10).map(|it| format!("new-{it}")));
+        let names: Vec<_> = (0..10).map(|it| format!("new-{it}")).collect();
         let pods = names
             .iter()
             .map(|it| member_pod(it, "on-nodes", NODES[0], &["probe", "tcp-serve", "8081"], ""));
-        namespace.apply(&Vec::from_iter(pods).join("---\n")).expect("applied");
-        let pods = Vec::from_iter(names.into_iter().map(|it| Pod::attach(namespace, it, NODES[0])));
+        namespace.apply(&pods.collect::<Vec<_>>().join("---\n")).expect("applied");
+        let pods: Vec<_> =
+            names.into_iter().map(|it| Pod::attach(namespace, it, NODES[0])).collect();
         capture.add_members(pods.iter().map(|it| it.address.ip()));
         self.wait_for_status("db", "HostUnreachable");
         // Hellos would tell the host about the new pods.
@@ -355,16 +358,16 @@ mod alone {
             "e2e-vm",
             "--ignore-not-found",
         ];
-        let (_group, _masquerade) =
-            (OnDrop::new(|| drop(cluster.kubectl(&delete))), masquerade(&cluster));
+        let _group = OnDrop::new(|| drop(cluster.kubectl(&delete)));
+        let _masquerade = masquerade(&cluster);
         let namespace = Namespace::new(&cluster, "e2e-vm").expect("a namespace");
         let manifest = member_pod("web", "shop", NODES[0], &["probe", "tcp-serve", "8081"], "");
         Cluster::wait_for("the pod to be admitted", TIMEOUT, || {
             namespace.apply(&manifest).map(Some)
         })
         .expect("admitted");
-        let (web, plugin) =
-            (Pod::attach(&namespace, "web".to_owned(), NODES[0]), Plugin::new(&namespace));
+        let web = Pod::attach(&namespace, "web".to_owned(), NODES[0]);
+        let plugin = Plugin::new(&namespace);
         run(
             &plugin,
             "protect namespace e2e-vm --group getvpn-system/e2e-vm --hold-seconds 1 --keying pairs",
@@ -425,7 +428,8 @@ mod alone {
         expose_operator(&cluster);
         // Node agents remember the hosts of an earlier group with the same name as former members.
         let name = format!("e2e-hosts-{}", std::process::id());
-        let (fixture, _masquerade) = (Fixture::new(&cluster, &name), masquerade(&cluster));
+        let fixture = Fixture::new(&cluster, &name);
+        let _masquerade = masquerade(&cluster);
         let paris = Machine::new(&cluster, "paris", 41);
         let scenario = Scenario {
             fixture: &fixture,

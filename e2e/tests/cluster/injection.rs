@@ -166,10 +166,9 @@ fn only_selected_pod_gets_certificate_and_only_for_its_own_name() {
     let cluster = Cluster::connect().expect("a cluster");
     let namespace = Namespace::new(&cluster, "e2e-enrolment").expect("a namespace");
     create_user_certificate_secret(&namespace, "own");
-    let (internal_issuer, user_issuer) = (
-        "{ mode: Certificate }",
-        "{ mode: Certificate, certificate: { issuer: Secret, secretRef: { name: own } } }",
-    );
+    let internal_issuer = "{ mode: Certificate }";
+    let user_issuer =
+        "{ mode: Certificate, certificate: { issuer: Secret, secretRef: { name: own } } }";
     let group = group_manifest("wan", 1);
     assert!(group.contains(internal_issuer), "{group}");
     // With a user-provided CA, the operator requires explicit authorization rules.

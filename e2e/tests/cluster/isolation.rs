@@ -112,7 +112,7 @@ fn build_enrol_request(pod: &PodName) -> serde_json::Value {
 
 fn check_calls(fixture: &Fixture<'_>) {
     let member = &fixture.on_node.servers[1];
-    let [other, own] = (fixture.on_node.servers.each_ref()).map(|pod| find_name(fixture, pod));
+    let [other, own] = fixture.on_node.servers.each_ref().map(|pod| find_name(fixture, pod));
     let gets_certificate = |pod: &PodName| {
         let call = Call::Post(OperatorRequest {
             path: ENROL.to_owned(),
@@ -173,7 +173,7 @@ fn check_agent_token(fixture: &Fixture<'_>) {
 fn check_release_is_recorded(fixture: &Fixture<'_>) {
     let namespace = &fixture.namespace;
     let release = ["/gm-sidecar", "release"];
-    let released = (namespace.cluster).exec(&namespace.name, "wan-1", "getvpn", &release);
+    let released = namespace.cluster.exec(&namespace.name, "wan-1", "getvpn", &release);
     released.expect("released");
     wait_for_condition(namespace, "groupmember/wan", "Registered", "were released");
     Cluster::wait_for("the Event", TIMEOUT, || {

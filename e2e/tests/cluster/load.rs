@@ -37,8 +37,8 @@ pub(crate) fn serve(network: &PodNetns) {
 /// Responds to each datagram on [`PORT`] with the pod's name, until the test ends.
 pub(crate) fn serve_name(network: &PodNetns) {
     let socket = run_in(&network.name, || Ok(UdpSocket::bind(("::", PORT))));
-    let (socket, name) =
-        (socket.expect("the pod's network").expect("a server"), network.name.clone());
+    let socket = socket.expect("the pod's network").expect("a server");
+    let name = network.name.clone();
     std::thread::spawn(move || {
         while let Ok((_, client)) = socket.recv_from(&mut [0]) {
             drop(socket.send_to(name.as_bytes(), client));

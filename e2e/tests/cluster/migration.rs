@@ -97,7 +97,8 @@ struct StopStreamsOnDrop<'a>(&'a Namespace<'a>);
 
 impl Drop for StopStreamsOnDrop<'_> {
     fn drop(&mut self) {
-        let (cluster, name) = (self.0.cluster, &self.0.name);
+        let cluster = self.0.cluster;
+        let name = &self.0.name;
         for (pod, _) in PODS {
             if let Err(error) = cluster.exec(name, pod, "main", &["touch", "/tmp/enough"]) {
                 eprintln!("failed to stop the stream in {pod}: {error:#}");
@@ -281,7 +282,8 @@ mod alone {
                 .enumerate()
                 .map(|(number, (pod, _))| {
                     let to = format!("{}:9000", addresses[(number + 1) % PODS.len()]);
-                    let (cluster, namespace) = (&cluster, &namespace);
+                    let cluster = &cluster;
+                    let namespace = &namespace;
                     scope.spawn(move || {
                         let command = ["probe", "udp-stream", &to, "100", MAX_STREAM_SECONDS];
                         let text =

@@ -96,7 +96,9 @@ fn allowed_namespaces_share_a_group_through_services_until_one_is_withdrawn() {
 
     label(&front, "=a");
     label(&data, "=a");
-    let (api, web, db) = ((&platform, "api"), (&front, "web"), (&data, "db"));
+    let api = (&platform, "api");
+    let web = (&front, "web");
+    let db = (&data, "db");
     let pods = [(api, NODES[1]), (web, NODES[0]), (db, NODES[0])];
     platform.wait_for_group_ready("wan", TIMEOUT).expect("key servers");
     for ((namespace, name), node) in pods {

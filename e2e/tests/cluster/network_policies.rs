@@ -155,7 +155,8 @@ fn policies_apply_to_encrypted_traffic_and_keep_established_connections() {
         // Skip connections that involve the gateway, because this test has no gateway.
         let (_, from) = addresses.get(from)?;
         let (address, network) = addresses.get(to)?;
-        let (port, udp) = (port.parse().expect("a port"), protocol == "UDP");
+        let port = port.parse().expect("a port");
+        let udp = protocol == "UDP";
         if served.insert((to.to_owned(), port, udp)) {
             spawn_echo_server(&network.name, port, udp);
         }

@@ -31,7 +31,7 @@ impl<'a> NodeFilter<'a> {
         condition: &str,
     ) -> Self {
         let header = if sources[0].is_ipv4() { "ip" } else { "ip6" };
-        let sources = Vec::from_iter(sources.iter().map(ToString::to_string)).join(", ");
+        let sources = sources.iter().map(ToString::to_string).collect::<Vec<_>>().join(", ");
         let rule = format!("{header} saddr {{ {sources} }} {condition} drop");
         Self::new(cluster, table, &rule)
     }
@@ -44,7 +44,7 @@ impl<'a> NodeFilter<'a> {
     /// Returns whether any packet has matched a rule with `counter name seen`.
     pub(crate) fn has_seen_packets(&self) -> bool {
         let counters = self.run(&format!("list counter inet {} seen", self.table));
-        (counters.into_iter()).any(|it| !it.expect("a counter").contains("packets 0 "))
+        counters.into_iter().any(|it| !it.expect("a counter").contains("packets 0 "))
     }
 }
 

@@ -18,9 +18,9 @@ impl Fixture<'_> {
     fn wait_for_keys(&self, keying: &str, not: &[String]) -> Vec<String> {
         let check = || {
             let state = self.namespace.member_state("wan-client")?;
-            let keys =
-                Vec::from_iter(state["groups"][0]["trafficKeys"].as_array().into_iter().flatten());
-            let spis = Vec::from_iter(keys.iter().map(|it| it["spi"].to_string()));
+            let keys: Vec<_> =
+                state["groups"][0]["trafficKeys"].as_array().into_iter().flatten().collect();
+            let spis: Vec<_> = keys.iter().map(|it| it["spi"].to_string()).collect();
             let has_keying =
                 keys.iter().all(|it| (it["algorithm"] == "Aes256GcmPairs") == (keying == "Pairs"));
             ensure!(
@@ -69,10 +69,9 @@ impl Fixture<'_> {
         let lines = metrics.lines().filter(|it| {
             it.contains("\"no_peer_key\"") || it.contains("\"authentication_failed\"")
         });
-        let counts =
-            Vec::from_iter(lines.filter_map(|it| {
-                it.rsplit(' ').next()?.trim_end_matches(".0").parse::<u64>().ok()
-            }));
+        let counts: Vec<_> = lines
+            .filter_map(|it| it.rsplit(' ').next()?.trim_end_matches(".0").parse::<u64>().ok())
+            .collect();
         assert!(!counts.is_empty(), "{metrics}");
         counts.iter().sum()
     }
@@ -86,7 +85,8 @@ mod alone {
     fn switching_rekeys_upgrades_and_outages_lose_nothing() {
         let cluster = Cluster::connect().expect("a cluster");
         let fixture = Fixture::new(&cluster, "e2e-pairs");
-        let (capture, plugin) = (fixture.capture(), Plugin::new(&fixture.namespace));
+        let capture = fixture.capture();
+        let plugin = Plugin::new(&fixture.namespace);
         fixture.under_traffic(|| {
             let mut spis = fixture.set_keying("Pairs");
             for _ in 0..3 {
@@ -126,7 +126,8 @@ mod alone {
         for (keying, count) in [("Group", 20), ("Pairs", 100)] {
             fixture.set_keying(keying);
             let start = |number| {
-                let (name, started) = (format!("new-{count}-{number}"), Instant::now());
+                let name = format!("new-{count}-{number}");
+                let started = Instant::now();
                 fixture
                     .namespace
                     .apply(&member_pod(&name, "on-nodes", NODES[0], &command, ""))
@@ -145,7 +146,7 @@ mod alone {
                     .expect("deleted");
                 elapsed
             };
-            let mut times = Vec::from_iter((0..count).map(start));
+            let mut times: Vec<_> = (0..count).map(start).collect();
             times.sort();
             println!("{keying}: the median of {count} starts is {:?}", times[count / 2]);
         }
@@ -158,7 +159,8 @@ mod alone {
         let cluster = Cluster::connect().expect("a cluster");
         let fixture = Fixture::new(&cluster, "e2e-pair-lag");
         fixture.set_keying("Pairs");
-        let (capture, lagging) = (fixture.capture(), &fixture.on_node.servers[0]);
+        let capture = fixture.capture();
+        let lagging = &fixture.on_node.servers[0];
         fixture.under_traffic(|| {
             // The agent would replace a worker that hangs.
             let worker = fixture.find_worker(NODES[1]).expect("a worker");
@@ -166,16 +168,15 @@ mod alone {
             let signal = |name| processes.iter().for_each(|pid| send_signal(*pid, name));
             signal("-STOP");
             let resume = OnDrop::new(|| signal("-CONT"));
-            let names = Vec::from_iter((0..10).map(|it| format!("new-{it}")));
+            let names: Vec<_> = (0..10).map(|it| format!("new-{it}")).collect();
             for name in &names {
                 fixture
                     .namespace
                     .apply(&member_pod(name, "on-nodes", NODES[0], &["sleep", "600"], ""))
                     .expect("applied");
             }
-            let pods = Vec::from_iter(
-                names.into_iter().map(|it| Pod::attach(&fixture.namespace, it, NODES[0])),
-            );
+            let pods: Vec<_> =
+                names.into_iter().map(|it| Pod::attach(&fixture.namespace, it, NODES[0])).collect();
             capture.add_members(pods.iter().map(|it| it.address.ip()));
             let socket = run_in(&lagging.network.name, || Ok(UdpSocket::bind("0.0.0.0:0")))
                 .expect("its network")

@@ -33,7 +33,7 @@ fn measure(pods: &[EchoPod]) -> Vec<Connection> {
         let attempt = |it @ (from, to, port): Connection| {
             scope.spawn(move || pods[from].reaches((pods[to].address, port).into()).then_some(it))
         };
-        let attempts = Vec::from_iter(connections().map(attempt));
+        let attempts: Vec<_> = connections().map(attempt).collect();
         attempts.into_iter().filter_map(|it| it.join().expect("no panic")).collect()
     })
 }
@@ -85,7 +85,7 @@ fn apply_policy(namespace: &Namespace<'_>, name: &str, spec: &Value) {
 
 /// Applies two random NetworkPolicies, and returns the connections that they allow.
 fn generate_policies(rng: &mut Rng, namespaces: &[&Namespace<'_>]) -> Vec<Connection> {
-    let mut allowed = Vec::from_iter(connections());
+    let mut allowed: Vec<_> = connections().collect();
     for (name, direction, peers) in
         [("generated-in", "Ingress", "from"), ("generated-out", "Egress", "to")]
     {
@@ -217,7 +217,8 @@ mod alone {
         let [client, server] = EchoPod::start([(namespace, "client", 0), (namespace, "server", 1)]);
         group.expect("protect", &[namespace], &["--rehearse"], (0, "found nothing"));
         let selects_all = json!({ "endpointSelector": {}, "appliedTo": [{ "podSelector": {} }] });
-        let kinds = (PLUGIN_POLICY_RESOURCES.iter())
+        let kinds = PLUGIN_POLICY_RESOURCES
+            .iter()
             .flat_map(|(group, plurals)| plurals.iter().map(move |plural| (*group, *plural)));
         for (group, plural) in kinds {
             let policy = PluginPolicy::create(&cluster, group, plural, &selects_all);

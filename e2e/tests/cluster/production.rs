@@ -168,7 +168,8 @@ fn assert_idle_connection_survives_switch_to_plaintext([front, shop, _]: &[Names
     let mut client = load::connect(&client_netns.name, address).expect("connected");
     let (mut server, _) = listener.accept().expect("accepted");
 
-    let (member, patch) = ("groupmember/protected", r#"{"spec":{"direction":"InboundOnly"}}"#);
+    let member = "groupmember/protected";
+    let patch = r#"{"spec":{"direction":"InboundOnly"}}"#;
     shop.kubectl(&["patch", member, "--type=merge", "-p", patch]).expect("patched");
     for condition in ["jsonpath={.status.migration.step}=InboundOnly", "condition=Migrated"] {
         shop.kubectl(&["wait", member, "--for", condition, "--timeout=400s"]).expect("migrated");
@@ -230,7 +231,7 @@ mod alone {
         assert_eq!(report["cluster"]["networkPlugins"], json!(["Flannel"]));
         assert_eq!(report["findings"][0]["reason"], "PodSecurityForbids", "{report}");
         let run = |command: &str| {
-            let (code, output, error) = plugin.run(&Vec::from_iter(command.split(' ')), None);
+            let (code, output, error) = plugin.run(&command.split(' ').collect::<Vec<_>>(), None);
             assert_eq!(code, 0, "{command}: {output}{error}");
             load.check(command);
         };

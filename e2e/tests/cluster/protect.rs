@@ -55,7 +55,8 @@ fn wait_for_single_pod(namespace: &Namespace<'_>) -> (String, IpAddr) {
 
 /// Waits until requests from the application in `from` to the application in `to` succeed.
 fn wait_until_reachable(from: &Namespace<'_>, to: &Namespace<'_>) {
-    let (pod, service) = (wait_for_single_pod(from).0, format!("app.{}:80", to.name));
+    let pod = wait_for_single_pod(from).0;
+    let service = format!("app.{}:80", to.name);
     Cluster::wait_for("responses", TIMEOUT, || {
         for count in ["1", "20"] {
             let result = from.cluster.exec(
@@ -88,7 +89,8 @@ fn protect_encrypts_running_applications_and_unprotect_reverts() {
     }
     wait_until_reachable(&web, &db);
     let before = wait_for_single_pod(&db);
-    let (plugin, group) = (Plugin::new(&web), format!("{SIDECAR_NAMESPACE}/all"));
+    let plugin = Plugin::new(&web);
+    let group = format!("{SIDECAR_NAMESPACE}/all");
     let protect = |extra_args: &[&str]| {
         plugin.run(
             &[&["protect", "namespace", "--hold-seconds=1", "--group", &group], extra_args]

@@ -42,7 +42,8 @@ impl Laptop<'_> {
 
     /// Starts the registry on the loopback address of this machine and of each node.
     fn start_registries(&self, address: &str) -> Result<Vec<Daemon>> {
-        let (config, storage) = (self.home.path().join("registry.json"), self.home.path());
+        let config = self.home.path().join("registry.json");
+        let storage = self.home.path();
         let settings = json!({
             "version": "0.1",
             "http": { "addr": address },
@@ -74,7 +75,7 @@ impl Laptop<'_> {
     /// Runs `script`, which replaces `count` key servers. Returns the status of the healthy group.
     fn replace_key_servers(&self, count: usize, script: &str) -> Value {
         let uid = |pod: &Value| pod["metadata"]["uid"].clone();
-        let old = Vec::from_iter(self.key_servers().expect("pods").iter().map(uid));
+        let old: Vec<_> = self.key_servers().expect("pods").iter().map(uid).collect();
         self.sh(script).expect("a change");
         Cluster::wait_for(script, TIMEOUT, || {
             let pods = self.key_servers()?;
@@ -100,7 +101,8 @@ fn environment(name: &str) -> String {
 fn two_commands_encrypt_and_key_servers_survive_the_loss_of_their_pods() {
     let cluster = Cluster::connect_without_operator().expect("a cluster");
     let laptop = Laptop { cluster: &cluster, home: TempDir::new().expect("a directory") };
-    let (files, registry) = (environment("GETVPN_RELEASE_FILES"), environment("GETVPN_REGISTRY"));
+    let files = environment("GETVPN_RELEASE_FILES");
+    let registry = environment("GETVPN_REGISTRY");
     let _registries = laptop.start_registries(&registry).expect("registries");
     let prepare = format!(
         "$REPOSITORY/xtask/publish {files}

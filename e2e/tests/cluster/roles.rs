@@ -272,7 +272,8 @@ fn releasing_a_namespace_needs_the_permissions_of_unprotect() {
     // A Role can grant access to its own namespace.
     let grant = |resource: &str| {
         let name = resource.replace('/', "-");
-        let (resources, role) = (format!("--resource={resource}"), format!("--role={name}"));
+        let resources = format!("--resource={resource}");
+        let role = format!("--role={name}");
         for arguments in [
             ["create", "role", &name, "--verb=get,patch", &resources],
             ["create", "rolebinding", &name, "--user=owner", &role],
@@ -291,7 +292,8 @@ fn releasing_a_namespace_needs_the_permissions_of_unprotect() {
     };
     let assert_refused = |options: &[&str], missing: &str| {
         let refusal = label(RELEASED_LABEL, json!("second"), options).expect_err("refused");
-        let (refusal, expected) = (format!("{refusal:#}"), format!("to patch {missing} in"));
+        let refusal = format!("{refusal:#}");
+        let expected = format!("to patch {missing} in");
         assert!(refusal.contains(&expected), "{refusal}");
     };
     grant("namespaces");

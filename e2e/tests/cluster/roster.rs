@@ -102,7 +102,8 @@ fn members_encrypt_from_first_packet_and_outsiders_stay_reachable() {
     watch.add_members([client, far, near]);
     watch.expect_encrypted_port(MEMBERS_PORT);
 
-    let (all, far_only) = (json!({ "role": "server" }), json!({ "app": "far" }));
+    let all = json!({ "role": "server" });
+    let far_only = json!({ "app": "far" });
     for (name, selector, extra) in [
         ("mixed", &all, json!({})),
         ("local", &all, json!({ "internalTrafficPolicy": "Local" })),

@@ -86,8 +86,8 @@ impl Application<'_> {
     fn start_load(&self) -> Load {
         let mut load = Load::default();
         for number in 0..200 {
-            let (from, to) =
-                (&self.tiers[number % 3].pods[number / 3 % 3].0, &self.tiers[(number + 1) % 3]);
+            let from = &self.tiers[number % 3].pods[number / 3 % 3].0;
+            let to = &self.tiers[(number + 1) % 3];
             let target = if number % 2 == 0 { to.service } else { to.pods[number / 9 % 3].1 };
             load.add_persistent_client(from, target, number % 4 < 2);
             if number < 9 {
@@ -111,10 +111,8 @@ impl Application<'_> {
 
     /// Runs `protect` or `unprotect` for all tiers. Returns the exit code and stderr.
     fn run(&self, command: &str, extra_args: &[&str]) -> (i32, String) {
-        let (started, arguments) = (
-            Instant::now(),
-            [&[command, "namespace", "--timeout=5m"][..], &TIERS, extra_args].concat(),
-        );
+        let started = Instant::now();
+        let arguments = [&[command, "namespace", "--timeout=5m"][..], &TIERS, extra_args].concat();
         let (code, output, error) = Plugin::new(&self.home.namespace).run(&arguments, None);
         println!("{output}{error}{command} took {:?}", started.elapsed());
         (code, error)
@@ -154,8 +152,10 @@ impl Application<'_> {
     /// Two outsiders get the exceptions that `exposure` suggests. The third blocks the `Strict`
     /// step until it stops sending.
     fn deny_outsiders(&self) {
-        let (db, started) = (&self.tiers[2], Instant::now());
-        let (mut allowed, mut third) = (Load::default(), Load::default());
+        let db = &self.tiers[2];
+        let started = Instant::now();
+        let mut allowed = Load::default();
+        let mut third = Load::default();
         allowed.add_reconnecting_client(&self.home.pods[0].0, db.service);
         allowed.add_reconnecting_client(&self.home.pods[1].0, db.pods[0].1);
         third.add_reconnecting_client(&self.home.pods[2].0, db.service);
@@ -273,7 +273,8 @@ fn open_connections_survive_protect_strict_mode_unprotect_and_a_rollback() {
         assert!(used > 200 && unused == 0, "{phase}: {captured:?}");
     };
     expect("before", false);
-    let (client, service) = (&app.tiers[0].pods[0].0, app.tiers[1].service);
+    let client = &app.tiers[0].pods[0].0;
+    let service = app.tiers[1].service;
     let flows = [(); 8].map(|()| load::start_udp_flow(client, service));
     let udp_endpoints = || {
         flows.each_ref().map(|responses| {

@@ -188,7 +188,7 @@ mod alone {
         let direct = send_requests("direct:8080", "50");
         assert_eq!(direct["failed"], 0, "a headless name: {direct}");
 
-        let changing = std::thread::scope(|scope| {
+        let scaling = std::thread::scope(|scope| {
             let client_thread = scope.spawn(|| send_requests("server:80", "1000"));
             for replicas in ["1", "4"] {
                 std::thread::sleep(Duration::from_secs(1));
@@ -200,6 +200,12 @@ mod alone {
                     .expect("scaled");
                 protect_servers();
             }
+            client_thread.join().expect("no panic")
+        });
+        assert_eq!(scaling["failed"], 0, "while endpoints go 3, 1, 4: {scaling}");
+
+        let killing = std::thread::scope(|scope| {
+            let client_thread = scope.spawn(|| send_requests("server:80", "500"));
             let pods = protect_servers();
             // Skip pods that are still terminating after the scale-down.
             let mut live_pods =
@@ -211,9 +217,9 @@ mod alone {
                 .expect("killed");
             client_thread.join().expect("no panic")
         });
-        println!("while endpoints go 3, 1, 4 and one is killed: {changing}");
-        let failed = changing["failed"].as_u64().expect("a count");
-        assert!(failed <= 10, "more requests failed than the killed pod accounts for: {changing}");
+        println!("while one of four endpoints is killed: {killing}");
+        let failed = killing["failed"].as_u64().expect("a count");
+        assert!(failed <= 10, "more requests failed than the killed pod accounts for: {killing}");
         cluster
             .wait_for_rollout(&namespace.name, "deployment/server", TIMEOUT)
             .expect("the Deployment recovers");

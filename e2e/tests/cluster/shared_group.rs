@@ -23,7 +23,7 @@ impl<'a> SharedGroup<'a> {
     /// Creates the group `g` as `protect` would, but with one key server.
     pub(crate) fn new(cluster: &'a Cluster, name: &str, allowed: &[&Namespace<'_>]) -> Self {
         let home = Namespace::new(cluster, name).expect("a namespace");
-        let names = json!(Vec::from_iter(allowed.iter().map(|it| &it.name)));
+        let names = json!(allowed.iter().map(|it| &it.name).collect::<Vec<_>>());
         let manifests = format!(
             "{{ apiVersion: getvpn.dev/v1alpha1, kind: GetVpnGroup, metadata: {{ name: g }}, spec: {{
   groupID: 100, keyServers: {{ replicas: 1 }}, identity: Hostname, migration: {{ holdSeconds: 1 }},

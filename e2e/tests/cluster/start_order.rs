@@ -38,7 +38,9 @@ fn available_millicores(cluster: &Cluster, node: &str) -> i64 {
     let pods = cluster.kubectl(&["get", "pods", "-A", &on_node, "-o", "json"]);
     let pods: Value = serde_json::from_str(&pods.expect("pods")).expect("JSON");
     let pods = pods["items"].as_array().expect("a list");
-    let reserved: i64 = (pods.iter().map(|pod| &pod["spec"]))
+    let reserved: i64 = pods
+        .iter()
+        .map(|pod| &pod["spec"])
         .filter(|spec| spec["priority"].as_i64() >= Some(APPLICATION_PRIORITY))
         .flat_map(|spec| spec["containers"].as_array().expect("containers"))
         .map(|container| millicores(&container["resources"]["requests"]["cpu"]))
@@ -83,7 +85,9 @@ mod alone {
 
         let own_pods = || {
             let pods = cluster.items(&["-n", OPERATOR_NAMESPACE, "pods"]);
-            (pods.expect("pods").iter().map(|pod| &pod["metadata"]))
+            pods.expect("pods")
+                .iter()
+                .map(|pod| &pod["metadata"])
                 .filter(|metadata| metadata["deletionTimestamp"].is_null())
                 .map(|metadata| metadata["uid"].clone())
                 .collect::<Vec<_>>()

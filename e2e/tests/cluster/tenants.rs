@@ -76,7 +76,8 @@ impl Tenants<'_> {
     fn wait_until_idle(&self) {
         let is_idle = || {
             let member = self.tenant.json(&[MEMBER])?;
-            let (status, migration) = (&member["status"], &member["status"]["migration"]);
+            let status = &member["status"];
+            let migration = &member["status"]["migration"];
             // With `outsiders: Deny`, the migration may wait for outsiders for ever.
             let is_idle = status["observedGeneration"] == member["metadata"]["generation"]
                 && (migration["from"].is_null() || member["spec"]["outsiders"] == "Deny");
@@ -113,9 +114,11 @@ fn count_plaintext<'a>(
     sources: &[&EchoPod],
     destinations: &[&EchoPod],
 ) -> NodeFilter<'a> {
-    let list =
-        |pods: &[&EchoPod]| Vec::from_iter(pods.iter().map(|it| it.address.to_string())).join(", ");
-    let (sources, destinations) = (list(sources), list(destinations));
+    let list = |pods: &[&EchoPod]| {
+        pods.iter().map(|it| it.address.to_string()).collect::<Vec<_>>().join(", ")
+    };
+    let sources = list(sources);
+    let destinations = list(destinations);
     NodeFilter::new(
         cluster,
         "e2e_plaintext",

@@ -219,7 +219,8 @@ mod alone {
         delete_test_namespaces(&cluster).expect("deleted");
         let namespace = Namespace::new(&cluster, "e2e-members-remain").expect("a namespace");
         start_node_member(&namespace, &namespace);
-        let (chart, disabled) = (chart_path("getvpn"), "--set=nodeAgent.enabled=false");
+        let chart = chart_path("getvpn");
+        let disabled = "--set=nodeAgent.enabled=false";
         let upgrade = ["upgrade", "getvpn", &chart, "--reuse-values", disabled];
         let disable_agents = || helm(&cluster, &[&upgrade[..], &["--dry-run=server"]].concat());
         let refusal = format!("{:#}", disable_agents().expect_err("refused"));
@@ -346,7 +347,8 @@ mod alone {
         let (code, output) = uninstall(&["--yes"], None);
         assert!(code == 2 && output.contains(r#""direction":"ReceiveOnly""#));
         let plain = r#"{ "spec": { "direction": "ReceiveOnly" } }"#;
-        (namespace.kubectl(&["patch", "getvpngroup/wan", "--type=merge", "-p", plain]))
+        namespace
+            .kubectl(&["patch", "getvpngroup/wan", "--type=merge", "-p", plain])
             .expect("patched");
         let (code, output) = uninstall(&[], Some("n"));
         assert!(code == 2 && output.contains("uninstall the Helm release getvpn"));

@@ -1,8 +1,10 @@
 //! Tests an upgrade from a release and the rollback under traffic, using the commands of the
 //! upgrade guide. `cargo xtask test-upgrade` installs the release first.
 
+use std::net::{IpAddr, UdpSocket};
 use std::path::PathBuf;
 use std::process::Command;
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
 use anyhow::{Result, bail, ensure};
@@ -117,6 +119,83 @@ struct MemberPair<'a> {
     port: u16,
 }
 
+/// The UDP ports that [`enforce_policy`] opens for members, and for no existing pod.
+const OPEN_PORT: u16 = 7100;
+const CLOSED_PORT: u16 = 7101;
+
+fn enforce_policy(namespace: &Namespace<'_>) {
+    let rule = |first, last, pods| json!({ "from": [{ "podSelector": pods }], "ports": [{ "protocol": "UDP", "port": first, "endPort": last }] });
+    let ingress = [
+        rule(7000, OPEN_PORT, json!({})),
+        rule(CLOSED_PORT, CLOSED_PORT, json!({ "matchLabels": { "app": "absent" } })),
+    ];
+    let policy = json!({
+        "apiVersion": "networking.k8s.io/v1", "kind": "NetworkPolicy", "metadata": { "name": "members" },
+        "spec": { "podSelector": {}, "ingress": ingress },
+    });
+    namespace.apply(&policy.to_string()).expect("applied");
+    for member in namespace.kubectl(&["get", "groupmembers", "-o", "name"]).expect("a list").lines()
+    {
+        let patch = r#"--patch={"spec":{"networkPolicies":"Enforce"}}"#;
+        namespace.kubectl(&["patch", member, "--type=merge", patch]).expect("patched");
+    }
+}
+
+/// Opens new flows to both ports until `is_done` returns true. Returns the number of attempts, and
+/// how many arrived at each port.
+fn open_flows(
+    from: &str,
+    to: (&str, IpAddr),
+    is_done: impl Fn(usize) -> bool,
+) -> Result<(usize, [usize; 2])> {
+    testbed::namespace::enter(to.0)?;
+    let receivers = [UdpSocket::bind((to.1, OPEN_PORT))?, UdpSocket::bind((to.1, CLOSED_PORT))?];
+    receivers[0].set_read_timeout(Some(Duration::from_secs(5)))?;
+    receivers[1].set_nonblocking(true)?;
+    testbed::namespace::enter(from)?;
+    let mut attempts = 0;
+    let mut arrived = [0; 2];
+    while !is_done(attempts) {
+        let sender = UdpSocket::bind("0.0.0.0:0")?;
+        sender.send_to(b"denied", (to.1, CLOSED_PORT))?;
+        sender.send_to(b"allowed", (to.1, OPEN_PORT))?;
+        attempts += 1;
+        for (receiver, count) in receivers.iter().zip(&mut arrived) {
+            *count += usize::from(receiver.recv(&mut [0; 16]).is_ok());
+        }
+        std::thread::sleep(Duration::from_millis(10));
+    }
+    Ok((attempts, arrived))
+}
+
+/// Checks during `action` that the policy loses no allowed flow from `left` to `right`, and opens
+/// nothing.
+fn check_policy_during(namespace: &Namespace<'_>, action: impl FnOnce()) {
+    let address = namespace.wait_for_pod_ready("right", TIMEOUT).expect("ready");
+    let [from, to] = ["left", "right"]
+        .map(|pod| PodNetns::attach(namespace.cluster, &namespace.name, pod).expect("its network"));
+    let run = |is_done: &(dyn Fn(usize) -> bool + Sync)| {
+        std::thread::scope(|scope| {
+            let flows = scope.spawn(|| open_flows(&from.name, (&to.name, address), is_done));
+            flows.join().expect("no panic")
+        })
+    };
+    Cluster::wait_for("the policy", TIMEOUT, || {
+        Ok((run(&|attempts| attempts == 10)? == (10, [10, 0])).then_some(()))
+    })
+    .expect("enforced");
+    let is_over = AtomicBool::new(false);
+    std::thread::scope(|scope| {
+        let flows = scope.spawn(|| run(&|_| is_over.load(Ordering::Relaxed)));
+        let result = std::panic::catch_unwind(std::panic::AssertUnwindSafe(action));
+        is_over.store(true, Ordering::Relaxed);
+        result.unwrap_or_else(|panic| std::panic::resume_unwind(panic));
+        let (attempts, arrived) = flows.join().expect("no panic").expect("sent");
+        println!("{attempts} new flows to each port under the policy: {arrived:?} arrived");
+        assert_eq!(arrived, [attempts, 0]);
+    });
+}
+
 impl<'a> MemberPair<'a> {
     /// Sends traffic in both directions while `action` runs, and at least 1,000 packets. Returns
     /// the traffic reports and the number of plaintext packets captured.
@@ -136,7 +215,8 @@ impl<'a> MemberPair<'a> {
                 size: 200,
             })
         };
-        let (traffic, back) = (start(0, 1)?, start(1, 0)?);
+        let traffic = start(0, 1)?;
+        let back = start(1, 0)?;
         action();
         Cluster::wait_for("a thousand packets", TIMEOUT, || {
             Ok((traffic.sent() > 1000).then_some(()))
@@ -204,12 +284,8 @@ fn an_upgrade_from_a_release_and_the_rollback_lose_no_packet() {
     let cluster = Cluster::connect().expect("a cluster");
     let namespace = Namespace::new(&cluster, "e2e-upgrade").expect("a namespace");
     let shell = UpgradeShell::new(&namespace).expect("the files of the new version");
-    let blocks = code_blocks(UPGRADE_GUIDE, &namespace, "sh");
-    let [chart, key_servers, sidecars, rollback, _pause] = blocks.as_slice() else {
-        panic!("expected five shell blocks in the guide: {blocks:?}");
-    };
-    let (old, new) = (installed_tag(&cluster), &shell.version);
-    assert_ne!(&old, new);
+    let old = installed_tag(&cluster);
+    assert_ne!(old, shell.version);
 
     let has_roster = !old.starts_with("0.1.");
     let mut group = group_manifest("wan", 3);
@@ -230,13 +306,29 @@ fn an_upgrade_from_a_release_and_the_rollback_lose_no_packet() {
     }
     namespace.apply(&application_manifest()).expect("applied");
     application_pod(&namespace);
-    let pair = MemberPair { namespace: &namespace, names: ["left", "right"], port: 7000 };
+    if old.as_str() < "0.4" {
+        upgrade_and_roll_back(&shell, &old, has_agents);
+    } else {
+        enforce_policy(&namespace);
+        check_policy_during(&namespace, || upgrade_and_roll_back(&shell, &old, has_agents));
+    }
+}
+
+fn upgrade_and_roll_back(shell: &UpgradeShell<'_>, old: &str, has_agents: bool) {
+    let namespace = shell.namespace;
+    let cluster = namespace.cluster;
+    let new = &shell.version;
+    let blocks = code_blocks(UPGRADE_GUIDE, namespace, "sh");
+    let [chart, key_servers, sidecars, rollback, _pause] = blocks.as_slice() else {
+        panic!("expected five shell blocks in the guide: {blocks:?}");
+    };
+    let pair = MemberPair { namespace, names: ["left", "right"], port: 7000 };
 
     let upgraded = pair.measure_during(|| {
         shell.import_images();
         shell.run_guide_block(chart);
-        assert_eq!(&installed_tag(&cluster), new);
-        wait_for_key_server_image(&namespace, &format!("keyserver:{new}"));
+        assert_eq!(&installed_tag(cluster), new);
+        wait_for_key_server_image(namespace, &format!("keyserver:{new}"));
         shell.run_guide_block(key_servers);
         let listed = shell.run("kubectl getvpn keyservers -o json").expect("key servers");
         assert_eq!(listed.matches(&format!("\"version\": \"{new}\"")).count(), 3);
@@ -248,45 +340,45 @@ fn an_upgrade_from_a_release_and_the_rollback_lose_no_packet() {
         })
         .expect("outdated");
         shell.run_guide_block(sidecars);
-        let restarted = application_pod(&namespace);
+        let restarted = application_pod(namespace);
         assert_eq!(&namespace.member_state(&restarted).expect("a status")["version"], new);
-        let mixed = MemberPair { namespace: &namespace, names: [&restarted, "right"], port: 7001 };
+        let mixed = MemberPair { namespace, names: [&restarted, "right"], port: 7001 };
         let rekey = || drop(shell.run("kubectl getvpn rekey wan").expect("a rekey"));
         assert_no_loss("from a restarted pod, with a rekey", mixed.measure_during(rekey));
     });
     assert_no_loss(&format!("from {old} to {new}"), upgraded);
     if has_agents {
-        assert_no_old_rule(&namespace);
+        assert_no_old_rule(namespace);
     }
 
     // The pod `new` has never had a released member.
     let names = ["left", if has_agents { "new" } else { "right" }];
-    let second = MemberPair { namespace: &namespace, names, port: 7002 };
+    let second = MemberPair { namespace, names, port: 7002 };
     let read_keys =
-        || has_agents.then(|| ["right", "new"].map(|pod| read_member_key(&namespace, pod)));
+        || has_agents.then(|| ["right", "new"].map(|pod| read_member_key(namespace, pod)));
     let keys = read_keys();
     let rolled_back = pair.measure_during(|| {
         let rolled_back = second.measure_during(|| {
             shell.run_guide_block(rollback);
-            assert_eq!(installed_tag(&cluster), old);
-            wait_for_key_server_image(&namespace, &format!("keyserver:{old}"));
+            assert_eq!(installed_tag(cluster), old);
+            wait_for_key_server_image(namespace, &format!("keyserver:{old}"));
         });
         assert_no_loss("rollback of a new pod", rolled_back);
     });
     assert_no_loss("rollback", rolled_back);
     // Earlier releases replace a member's key at each start.
-    assert!(read_keys() == keys || old.as_str() < "0.3", "a member has lost its key");
+    assert!(read_keys() == keys || old < "0.3", "a member has lost its key");
 
     let upgraded = second.measure_during(|| {
         shell.run_guide_block(chart);
-        assert_eq!(&installed_tag(&cluster), new);
+        assert_eq!(&installed_tag(cluster), new);
     });
     assert_no_loss("second upgrade", upgraded);
-    if !has_roster {
-        rule_between_members_waits_for_old_sidecars(&namespace);
+    if old.starts_with("0.1.") {
+        rule_between_members_waits_for_old_sidecars(namespace);
     } else if old.starts_with("0.2.") {
-        wait_for_key_server_image(&namespace, &format!("keyserver:{new}"));
-        pair_keys_wait_for_old_sidecars(&namespace, &pair);
+        wait_for_key_server_image(namespace, &format!("keyserver:{new}"));
+        pair_keys_wait_for_old_sidecars(namespace, &pair);
     }
 }
 
@@ -341,14 +433,15 @@ fn assert_no_old_rule(namespace: &Namespace<'_>) {
         let listing = processes::run(
             processes::build_netns_command(&network.name, "sh").args(["-ec", script]),
         )?;
-        let mut lines =
-            Vec::from_iter(listing.lines().map(|it| it.replace(&address.to_string(), "POD")));
+        let mut lines: Vec<_> =
+            listing.lines().map(|it| it.replace(&address.to_string(), "POD")).collect();
         lines.sort_unstable();
         anyhow::Ok(lines)
     };
     Cluster::wait_for("the same rules as in a new pod", TIMEOUT, || {
-        let (upgraded, new) = (list("right")?, list("new")?);
-        let different = Vec::from_iter(upgraded.iter().filter(|it| !new.contains(it)));
+        let upgraded = list("right")?;
+        let new = list("new")?;
+        let different: Vec<_> = upgraded.iter().filter(|it| !new.contains(it)).collect();
         ensure!(upgraded == new, "only in the upgraded pod: {different:#?}");
         println!("an upgraded and a new pod have the same {} lines of rules", new.len());
         Ok(Some(()))

@@ -253,7 +253,7 @@ mod alone {
         let cluster = Cluster::connect().expect("a cluster");
         let kubectl = |command: &str| {
             let arguments = ["-n", OPERATOR_NAMESPACE].into_iter().chain(command.split(' '));
-            cluster.kubectl(&Vec::from_iter(arguments))
+            cluster.kubectl(&arguments.collect::<Vec<_>>())
         };
         for (id, name, labels) in [
             (1, "link-a-b", json!({ "getvpn.dev/link-of": "e2e-linked" })),
@@ -265,7 +265,7 @@ mod alone {
                 "metadata": { "name": name, "labels": labels },
                 "spec": { "groupID": id, "identity": "Hostname", "keyServers": { "replicas": 1 } },
             });
-            (cluster.apply(OPERATOR_NAMESPACE, &group.to_string())).expect("a group");
+            cluster.apply(OPERATOR_NAMESPACE, &group.to_string()).expect("a group");
         }
         kubectl("wait --for=delete getvpngroup/link-a-b --timeout=120s").expect("deleted");
         let operator = format!("system:serviceaccount:{OPERATOR_NAMESPACE}:getvpn-operator");
@@ -284,7 +284,7 @@ mod alone {
             for resource in rule.resources {
                 for verb in rule.verbs {
                     let used = CHECKED_DURING_ADMISSION.contains(resource)
-                        || (rule.names.iter()).any(|it| CHECKED_DURING_ADMISSION.contains(it))
+                        || rule.names.iter().any(|it| CHECKED_DURING_ADMISSION.contains(it))
                         || requests
                             .iter()
                             .any(|request| request.uses_permission(rule, resource, verb));

@@ -57,7 +57,7 @@ impl<'a> Application<'a> {
     }
 
     fn plugin(&self, command: &str) -> String {
-        let arguments = Vec::from_iter(command.split_whitespace());
+        let arguments: Vec<_> = command.split_whitespace().collect();
         let (code, output, errors) = Plugin::new(&self.namespace).run(&arguments, None);
         assert_eq!(code, 0, "{command}: {output}{errors}");
         output
@@ -140,7 +140,8 @@ fn route_to_node(cluster: &Cluster) -> OnDrop<'_> {
 }
 
 fn reboot_node(application: &Application<'_>, base: &Path) {
-    let (namespace, cluster) = (&application.namespace, application.namespace.cluster);
+    let namespace = &application.namespace;
+    let cluster = application.namespace.cluster;
     let _routes = route_to_node(cluster);
     let mut vm = Vm::start(cluster, base, NODE, |root| prepare_node(cluster, root)).expect("a VM");
     vm.sh("test -e /sys/fs/cgroup/cgroup.controllers
@@ -194,7 +195,8 @@ spec:
 }
 
 fn reboot_host(application: &Application<'_>, base: &Path) {
-    let (namespace, cluster) = (&application.namespace, application.namespace.cluster);
+    let namespace = &application.namespace;
+    let cluster = application.namespace.cluster;
     let mut dnsmasq = cluster.command_on_machine("control", "dnsmasq");
     dnsmasq.args("--no-daemon --conf-file=/dev/null --no-resolv --local=/test/".split(' '));
     dnsmasq.arg("--host-record=backend.test,10.100.0.1");

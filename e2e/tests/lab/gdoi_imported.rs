@@ -21,7 +21,8 @@ fn router_joins_imported_group_with_generated_commands() {
 
     // The router runs in the lab's core network namespace.
     let link = NodeAddresses::for_key_server(0);
-    let (server, router_address) = (link.ipv4.to_string(), link.gateway_ipv4.to_string());
+    let server = link.ipv4.to_string();
+    let router_address = link.gateway_ipv4.to_string();
     let binaries = testbed::preflight::check_host_requirements().expect("programs");
     let import = Command::new(binaries.plugin)
         .args(["import", "cisco-ios"])

@@ -74,7 +74,8 @@ pub(crate) fn start_capture(rig: &Rig) -> LiveCapture<Vec<Vec<u8>>> {
 
 /// Returns the UDP frames between a router and the key servers, without retransmissions.
 fn router_frames<'a>(frames: &'a [Vec<u8>], host: &RouterHost) -> Vec<&'a [u8]> {
-    let (address, mut seen) = (IpAddr::from(host.address), BTreeSet::new());
+    let address = IpAddr::from(host.address);
+    let mut seen = BTreeSet::new();
     let frames = frames.iter().map(Vec::as_slice).filter(|frame| {
         let packet = Packet::parse(frame);
         let packet = packet.filter(|it| it.source == address || it.destination == address);
@@ -230,7 +231,8 @@ mod alone {
         let servers: Vec<String> = rig.lab.key_servers().map(|it| it.name.clone()).collect();
         assert_eq!(servers.len(), 3);
         let hosts = [1, 2].map(|number| RouterHost::attach(&rig, number));
-        let (watch, capture) = (rig.start_audit().expect("a capture"), start_capture(&rig));
+        let watch = rig.start_audit().expect("a capture");
+        let capture = start_capture(&rig);
         let [mut staying, mut leaving] =
             [0, 1].map(|index| hosts[index].start_router(&rig, &servers[index]));
         let wait_for_key_on_both =
@@ -266,7 +268,8 @@ mod alone {
         let (before, missed) = capture.finish().expect("a capture");
         assert_eq!(missed, 0);
 
-        let (capture, old) = (self::start_capture(&rig), current_spi(&rig));
+        let capture = self::start_capture(&rig);
+        let old = current_spi(&rig);
         let request = EvictRequest { member: format!("Address:{}", hosts[1].address) };
         let admin = LabAdminClient::new(&rig.lab.name).expect("an administrator");
         Rig::wait_for("the eviction", TIMEOUT, || {

@@ -60,7 +60,7 @@ fn send_all(flows: &[Flow]) -> Outcomes {
     std::thread::scope(|scope| {
         // The first attempt may only discover the path MTU.
         let send = |flow: &Flow| flow.send(FLOW_TIMEOUT).or_else(|_| flow.send(FLOW_TIMEOUT));
-        let threads = Vec::from_iter(flows.iter().map(|flow| scope.spawn(move || send(flow))));
+        let threads: Vec<_> = flows.iter().map(|flow| scope.spawn(move || send(flow))).collect();
         threads.into_iter().map(|thread| thread.join().expect("no panic")).collect()
     })
 }
@@ -93,8 +93,8 @@ fn run_with_member(rig: &mut Rig, member: &str, seed: u64, baseline: &[Outcomes]
     }
     let (frames, dropped) = capture.finish()?;
     ensure!(dropped == 0, "the capture missed {dropped} packets");
-    let packets =
-        Vec::from_iter(frames.iter().filter_map(|frame| Packet::parse(frame)).filter(is_protected));
+    let packets: Vec<_> =
+        frames.iter().filter_map(|frame| Packet::parse(frame)).filter(is_protected).collect();
     ensure!(compared == 0 || !packets.is_empty(), "the capture has no protected packet");
     for packet in packets {
         // Only the first fragment of an ESP packet has a port.
@@ -180,9 +180,10 @@ fn flows_that_work_without_a_member_work_with_it() {
         run_on_node(&rig, "core", &format!("ip address add {address} dev lo"));
     }
 
-    let baselines = Vec::from_iter(seeds().map(|seed| run_without_member(&rig, seed)));
+    let baselines: Vec<_> = seeds().map(|seed| run_without_member(&rig, seed)).collect();
     rig.heal("m-2").expect("registered");
-    let (mut compared, mut violations) = (0, 0);
+    let mut compared = 0;
+    let mut violations = 0;
     for ((seed, baseline), member) in seeds().zip(&baselines).zip(MEMBERS.iter().cycle()) {
         match run_with_member(&mut rig, member, seed, baseline) {
             Ok(count) => compared += count,

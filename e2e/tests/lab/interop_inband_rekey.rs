@@ -99,12 +99,14 @@ impl ConnectedPair {
     /// Delivers datagrams until both sides are idle. Returns the datagrams that the key server
     /// sent.
     fn run_until_idle(&mut self) -> Vec<Vec<u8>> {
-        let (now, mut server_datagrams) = (self.now, Vec::new());
+        let now = self.now;
+        let mut server_datagrams = Vec::new();
         loop {
             let mut idle = true;
             while let Some(sent) = self.member.poll_transmit() {
                 idle = false;
-                let (from, to) = (sent.local, sent.remote);
+                let from = sent.local;
+                let to = sent.remote;
                 self.server.handle_datagram(now, 0, to, from, &sent.payload, &mut entropy::fill);
             }
             while let Some(event) = self.server.poll_event() {
@@ -118,7 +120,8 @@ impl ConnectedPair {
             }
             while let Some(sent) = self.server.poll_transmit() {
                 idle = false;
-                let (from, to) = (sent.local, sent.remote);
+                let from = sent.local;
+                let to = sent.remote;
                 self.member.handle_datagram(now, 0, to, from, &sent.payload, &mut entropy::fill);
                 server_datagrams.push(sent.payload);
             }

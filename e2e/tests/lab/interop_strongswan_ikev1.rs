@@ -89,7 +89,9 @@ secrets {{
         );
         let ca = TestCa::new();
         let issued = ca.issue(CHARON_FQDN, KeyType::Rsa);
-        let (certificate, key, ca_pem) = (issued.pem(), issued.key_pem(), ca.pem());
+        let certificate = issued.pem();
+        let key = issued.key_pem();
+        let ca_pem = ca.pem();
         let files = [
             ("x509/charon.pem", certificate.as_bytes()),
             ("private/charon.pem", key.as_bytes()),

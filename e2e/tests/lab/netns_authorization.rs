@@ -232,7 +232,8 @@ impl Fixture {
         actor: &Actor,
         request: impl AsyncFn(&Client, &str) -> Result<(), ClientError> + Sync,
     ) -> Result<bool> {
-        let (group, tls) = (self.rig.group(), self.tls_config(actor)?);
+        let group = self.rig.group();
+        let tls = self.tls_config(actor)?;
         let key_servers = self.rig.lab.key_servers();
         let addresses: Vec<String> =
             key_servers.filter_map(|node| Some(node.admin?.to_string())).collect();

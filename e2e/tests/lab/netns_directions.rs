@@ -30,7 +30,8 @@ fn address(rig: &Rig, name: &str) -> IpAddr {
 /// Returns whether any ESP packet, and whether any plaintext ICMP packet, went from one member to
 /// another.
 fn packet_kinds(rig: &Rig, packets: &[CapturedPacket], from: &str, to: &str) -> (bool, bool) {
-    let (from, to) = (address(rig, from), address(rig, to));
+    let from = address(rig, from);
+    let to = address(rig, to);
     let between = || packets.iter().filter(|packet| packet.is_between(from, to));
     (between().any(|packet| packet.esp), between().any(|packet| packet.protocol == ICMP))
 }
@@ -176,7 +177,8 @@ mod alone {
         assert_eq!(traffic.stop().expect("traffic").lost(), 0);
         assert!(encrypted_packet_count(&rig, "m-1") >= before + 50);
         let packets = recording.finish().expect("capture");
-        let (first, second) = (address(&rig, "m-1"), address(&rig, "m-2"));
+        let first = address(&rig, "m-1");
+        let second = address(&rig, "m-2");
         let kinds: BTreeSet<(u8, bool)> = packets
             .iter()
             .filter(|packet| packet.is_between(first, second))

@@ -112,8 +112,8 @@ fn restart_member(rig: &mut Rig) {
 fn fail_to_start(rig: &mut Rig) {
     node_control::kill(&rig.lab, "m-1", false).expect("the member exits");
     let node = rig.lab.node("m-1").expect("node").clone();
-    let (binary, valid_config) =
-        (node.program.display().to_string(), node.configuration.display().to_string());
+    let binary = node.program.display().to_string();
+    let valid_config = node.configuration.display().to_string();
     let text = std::fs::read_to_string(&valid_config).expect("configuration");
     let invalid_config = format!("{valid_config}.wrong");
     std::fs::write(&invalid_config, text.replace("- eth0", "- eth9")).expect("a file");

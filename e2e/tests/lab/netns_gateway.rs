@@ -62,7 +62,9 @@ fn gateway_handles_guest_networks_fragments_nat_and_transit() {
     let rig = Rig::up_from_yaml(&policy(), "gateway", Some(3)).expect("lab");
     let host = attach_host(&rig, "m-1");
     let address = |name: &str| IpAddr::from(rig.lab.node(name).expect("node").addresses.ipv4);
-    let (gateway, peer, third) = (address("m-1"), address("m-2"), address("m-3"));
+    let gateway = address("m-1");
+    let peer = address("m-2");
+    let third = address("m-3");
     let ping =
         |source: &str| run_on_host(&host, &format!("ping -c 2 -i 0.2 -w 60 -I {source} {peer}"));
 

@@ -180,7 +180,8 @@ fn traffic_is_dropped_if_third_party_policy_needs_unsupported_cipher() {
     let flow = rig.start_traffic("m-1", "m-2", 500).expect("traffic");
     let tried = || Ok((flow.sent() > 200).then_some(()));
     Rig::wait_for("packets", TIMEOUT, tried).expect("sent");
-    let (report, audit) = (flow.stop().expect("traffic"), watch.finish().expect("capture"));
+    let report = flow.stop().expect("traffic");
+    let audit = watch.finish().expect("capture");
     assert!(audit.has_passed_audit() && report.received == 0, "{report:?} {audit:?}");
 }
 
@@ -196,7 +197,8 @@ mod alone {
             let path = node.configuration.with_file_name("psk.yaml");
             let mut keys = fs::read_to_string(&path).expect("the existing pre-shared keys");
             for member in MEMBERS {
-                let (member_address, key_hex) = (address(&rig, member), hex::encode(DEFAULT_PSK));
+                let member_address = address(&rig, member);
+                let key_hex = hex::encode(DEFAULT_PSK);
                 let entry = format!(
                     "- identity: {{ type: Address, value: {member_address} }}\n  key: {key_hex}\n"
                 );

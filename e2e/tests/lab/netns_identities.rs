@@ -45,7 +45,8 @@ fn assert_rejected_by_other_group(rig: &mut Rig, own: (&str, &str), other: (&str
             .map(|node| node.addresses.ipv4.to_string())
             .collect()
     };
-    let (own_servers, other_servers) = (key_servers(own.0), key_servers(other.0));
+    let own_servers = key_servers(own.0);
+    let other_servers = key_servers(other.0);
     let node = rig.members().into_iter().find(|node| node.groups == [own.0]).expect("a member");
     let original = std::fs::read_to_string(&node.configuration).expect("configuration");
     let mut modified = original.replace(own.1, other.1);
@@ -73,7 +74,8 @@ fn psk_and_certificate_groups_accept_only_their_own_method() {
         format!("{}---\n{}", read_example("quickstart.yaml"), read_example("certificates.yaml"));
     let mut rig =
         Rig::up_from_yaml(&text, "methods", Some(2)).expect("both groups' members joined");
-    let (by_key, by_certificate) = (("branch", "1234"), ("campus", "3001"));
+    let by_key = ("branch", "1234");
+    let by_certificate = ("campus", "3001");
     assert_rejected_by_other_group(&mut rig, by_key, by_certificate);
     assert_rejected_by_other_group(&mut rig, by_certificate, by_key);
 }

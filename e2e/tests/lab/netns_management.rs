@@ -119,7 +119,8 @@ fn ospf_hellos_pass_bypass_while_member_is_unregistered() {
         let mut rig = Rig::up_from_yaml(&text, "adjacency", None).expect("lab");
         let node = rig.lab.node("m-1").expect("node").clone();
         let core = rig.lab.name.core_router_netns_name();
-        let (member_address, gateway) = (node.addresses.ipv4, node.addresses.gateway_ipv4);
+        let member_address = node.addresses.ipv4;
+        let gateway = node.addresses.gateway_ipv4;
         // Use a short timeout only if the packet is expected to be dropped.
         let timeout = if passes { TIMEOUT } else { Duration::from_secs(2) };
         let member = ospf_socket(&node.namespace, member_address, timeout);
@@ -139,8 +140,8 @@ fn ospf_hellos_pass_bypass_while_member_is_unregistered() {
 /// Moves the network namespace of `m-2` behind `m-1`, so that it reaches the key servers only
 /// through `m-1`. Returns the namespace's name.
 fn move_behind_gateway(rig: &mut Rig) -> String {
-    let (first, second) =
-        (rig.lab.node("m-1").expect("node").clone(), rig.lab.node("m-2").expect("node").clone());
+    let first = rig.lab.node("m-1").expect("node").clone();
+    let second = rig.lab.node("m-2").expect("node").clone();
     let behind = second.namespace.clone();
     let run = |rig: &Rig, node: &str, line: &str| {
         let words: Vec<&str> = line.split(' ').collect();

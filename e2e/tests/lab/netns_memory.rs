@@ -46,7 +46,8 @@ fn fetch_traffic_keys(rig: &Rig, member: &str) -> Vec<Secret> {
             socket.send_to(&transmit.payload, transmit.remote).expect("sent");
         }
         let (length, remote) = socket.recv_from(&mut buffer).expect("a response");
-        let (now, unix) = (clock::now(), clock::since_epoch().as_secs());
+        let now = clock::now();
+        let unix = clock::since_epoch().as_secs();
         initiator.handle_datagram(now, unix, local, remote, &buffer[..length], &mut entropy::fill);
         while let Some(event) = initiator.poll_event() {
             match event {

@@ -26,7 +26,8 @@ fn multicast_sources(rig: &Rig, member: &str, multicast_address: Ipv4Addr) -> BT
     let source = |line: &str| {
         // Skip the interface index and name.
         let mut fields = line.split_whitespace().skip(2);
-        let (group, source) = (address(fields.next()?)?, address(fields.next()?)?);
+        let group = address(fields.next()?)?;
+        let source = address(fields.next()?)?;
         (group == multicast_address).then_some(source)
     };
     table.lines().filter_map(source).collect()

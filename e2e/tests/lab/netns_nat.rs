@@ -53,7 +53,8 @@ fn wait_for_drop(rig: &Rig, counter: &str) {
 fn containers_behind_nat_are_encrypted_and_accept_nothing_unencrypted() {
     let rig = Rig::up(&example_path("quickstart.yaml"), "containers", Some(2)).expect("lab");
     let node = |name| rig.lab.node(name).expect("node");
-    let (member_address, peer) = (node("m-1").addresses.ipv4, node("m-2").addresses.ipv4);
+    let member_address = node("m-1").addresses.ipv4;
+    let peer = node("m-2").addresses.ipv4;
     let container = Host::new("gvt-container");
     for line in [
         &format!("ip link add docker0 type veth peer name eth0 netns {}", container.0),

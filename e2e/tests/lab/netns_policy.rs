@@ -116,7 +116,8 @@ mod alone {
         assert_eq!(report.lost(), 0, "{report:?}");
         assert_eq!(rig.registrations().expect("status"), registrations);
         let address = |name: &str| rig.lab.node(name).expect("node").addresses.ipv4.into();
-        let (source, destination) = (address("m-1"), address("m-2"));
+        let source = address("m-1");
+        let destination = address("m-2");
         let esp_flags: Vec<bool> = packets
             .iter()
             .filter(|packet| packet.is_between(source, destination))

@@ -63,7 +63,8 @@ fn restart_member(rig: &mut Rig, member: &str) {
 /// Waits until the key servers list `m-3` as evicted. Asserts that it is cut off, and that it is
 /// rejected when it registers again.
 fn assert_still_evicted(rig: &mut Rig) {
-    let (admin, group) = (LabAdminClient::new(&rig.lab.name).expect("admin"), rig.group());
+    let admin = LabAdminClient::new(&rig.lab.name).expect("admin");
+    let group = rig.group();
     Rig::wait_for("the eviction to be listed", TIMEOUT, || {
         let listed = admin.call_primary_key_server(&rig.lab, &group, async |client| {
             client.evicted(&group).await
@@ -112,8 +113,8 @@ fn members_register_again_after_all_volumes_were_lost_and_can_be_evicted() {
         std::fs::create_dir(volume_path(&rig, name)).expect("created");
     }
     start_key_servers(&mut rig, &KEY_SERVERS);
-    let (admin, policy) =
-        (LabAdminClient::new(&rig.lab.name).expect("admin"), &rig.lab.groups[0].policy);
+    let admin = LabAdminClient::new(&rig.lab.name).expect("admin");
+    let policy = &rig.lab.groups[0].policy;
     let put = admin.call_primary_key_server(&rig.lab, &policy.name, async |client| {
         client.put_group(policy).await
     });

@@ -58,7 +58,9 @@ fn ping_through_snat(
     let mut rig = Rig::up_from_yaml(text, name, Some(4)).expect("lab");
     convert_to_site_host(&mut rig, "m-4", &["m-1"]);
     let address = |name: &str| rig.lab.node(name).expect("node").addresses.ipv4;
-    let (gateway, peer, host) = (address("m-1"), address("m-2"), address("m-4"));
+    let gateway = address("m-1");
+    let peer = address("m-2");
+    let host = address("m-4");
     run(&rig, "core", &format!("ip route add {SNAT_ADDRESS}/32 via {gateway}"));
     run(&rig, "m-4", &format!("ip route add {peer}/32 via 192.0.2.1 src {host}"));
     let translation = format!(
@@ -142,7 +144,8 @@ fn only_configured_interfaces_encrypt() {
     add_uplink(&rig, "m-1", "eth1", "10.1.101");
     add_uplink(&rig, "m-1", "eth2", "10.1.102");
     let address = |name: &str| rig.lab.node(name).expect("node").addresses.ipv4;
-    let (second, third) = (address("m-2"), address("m-3"));
+    let second = address("m-2");
+    let third = address("m-3");
     // Route `m-2` through `eth1`. `m-3` is still reached through `eth0`.
     run(&rig, "m-1", &format!("ip route add {second}/32 via 10.1.101.1 dev eth1"));
     let node = rig.lab.node("m-1").expect("node").clone();
@@ -198,7 +201,9 @@ mod alone {
         let mut rig = Rig::up(&example_path("quickstart.yaml"), "sites", Some(4)).expect("lab");
         convert_to_site_host(&mut rig, "m-4", &["m-1", "m-2"]);
         let address = |name: &str| rig.lab.node(name).expect("node").addresses.ipv4;
-        let (first, second, host) = (address("m-1"), address("m-2"), address("m-4"));
+        let first = address("m-1");
+        let second = address("m-2");
+        let host = address("m-4");
         run(&rig, "core", &format!("ip route add {host}/32 via {first}"));
         let registrations = |name: &str| {
             rig.member_status(name).expect("status")["groups"][0]["registrations"].clone()

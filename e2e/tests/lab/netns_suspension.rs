@@ -50,7 +50,8 @@ struct SuspendableKeyServer {
 
 impl SuspendableKeyServer {
     fn start(rig: &Rig, directory: &Path) -> Self {
-        let (source, library) = (directory.join("clocks.c"), directory.join("clocks.so"));
+        let source = directory.join("clocks.c");
+        let library = directory.join("clocks.so");
         std::fs::write(&source, CLOCK_SHIM_SOURCE).expect("written");
         let mut compiler = Command::new("cc");
         compiler.args(["-shared", "-fPIC", "-o"]).arg(&library);

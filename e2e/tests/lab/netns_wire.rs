@@ -44,7 +44,8 @@ fn members_talk_directly_and_exchange_keys_with_key_servers_only() {
         rig.rekey_and_wait(&RekeyRequest::default()).expect("rekey");
     }
     let captured = recording.finish().expect("capture");
-    let (members, key_servers) = (node_addresses(&rig, true), node_addresses(&rig, false));
+    let members = node_addresses(&rig, true);
+    let key_servers = node_addresses(&rig, false);
 
     // All 20 flows are end-to-end ESP, and each member received only the packets addressed to it.
     let esp: Vec<&CapturedPacket> = captured.iter().filter(|packet| packet.esp).collect();

@@ -19,11 +19,14 @@ const PORT: u16 = 7000;
 fn member_accepts_every_packet_from_linux_once() {
     let resources = guide_resources().replace("keyServers: {}", "keyServers: { replicas: 1 }");
     let rig = Rig::up_from_yaml(&resources, "kernel-esp", Some(1)).expect("lab");
-    let (linux, member) = (RouterHost::attach(&rig, 1), rig.lab.node("m-1").expect("a member"));
-    let (peer, spi) = (linux.start_router(&rig, "ks-0"), current_spi(&rig));
+    let linux = RouterHost::attach(&rig, 1);
+    let member = rig.lab.node("m-1").expect("a member");
+    let peer = linux.start_router(&rig, "ks-0");
+    let spi = current_spi(&rig);
     peer.wait_for_key(spi).expect("registered");
     let key = hex::encode(peer.key(spi).expect("the key"));
-    let (local, remote) = (linux.address, member.addresses.ipv4);
+    let local = linux.address;
+    let remote = member.addresses.ipv4;
     for (direction, from, to) in [("out", local, remote), ("in", remote, local)] {
         let ends = format!("src {from} dst {to}");
         for line in [

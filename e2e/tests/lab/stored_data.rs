@@ -26,7 +26,7 @@ fn groups_json(rig: &Rig, server: &str) -> anyhow::Result<Value> {
             "groupId": group.group_id,
             "members": group.members,
             "signingKey": group.signing_key.map(|key| key.fingerprint),
-            "evicted": Vec::from_iter(evicted.into_iter().map(|it| it.identity)),
+            "evicted": evicted.into_iter().map(|it| it.identity).collect::<Vec<_>>(),
         }));
     }
     Ok(groups.into())

@@ -36,7 +36,8 @@ impl UserHome {
 
     /// Runs a shell command as the unprivileged user, with no `sbin` directories on the PATH.
     fn run(&self, line: &str) -> (i32, String) {
-        let (home, mode) = (self.directory.path(), self.tun_mode);
+        let home = self.directory.path();
+        let mode = self.tun_mode;
         let script = format!(
             "mount -t tmpfs tun /dev/net && mknod -m {mode} /dev/net/tun c 10 200 && \
              exec setpriv --reuid {UNPRIVILEGED_UID} --regid {UNPRIVILEGED_UID} --clear-groups sh -c \"$0\""

@@ -28,7 +28,8 @@ fn source_root() -> PathBuf {
 /// Adds the names in the first column of a page's tables to `interface`. An option is prefixed with
 /// its command.
 fn add_names(interface: &mut Interface, kind: &str, page: &str) {
-    let (mut prefix, mut global) = (String::new(), Vec::new());
+    let mut prefix = String::new();
+    let mut global = Vec::new();
     for line in page.lines() {
         if kind == "option" && line.starts_with('#') && line.ends_with('`') {
             let command = line.trim_matches(['#', ' ', '`']);

@@ -307,9 +307,9 @@ fn messages_page_lists_every_message_code_and_cisco_event() {
 #[test]
 fn messages_reference_only_existing_events_and_conditions() {
     use operator_core::key_server::status as group;
+    use operator_core::member_status as member;
     use operator_core::objects::conditions;
     use operator_core::resources::association;
-    use operator_core::resources::group_member::status as member;
     let mut known = BTreeSet::from([
         association::CONDITION_ACCEPTED,
         conditions::CONDITION_MIGRATED,

@@ -119,7 +119,7 @@ fn write_samples(directory: &Path) -> Vec<Sample> {
             entry_file: directory.join(entry_name),
             load,
         });
-        Vec::from_iter(files)
+        files.collect::<Vec<_>>()
     };
     let pem = ["own.pem", "own.key", "ca.pem"];
     [

@@ -228,7 +228,8 @@ impl Initiator {
         let identity = self.config.identity.clone();
         let identity = identity
             .unwrap_or_else(|| Identification::from_ip_address(self.local.ip().to_canonical()));
-        let (keys, transcript) = (&auth_state.keys, &auth_state.transcript);
+        let keys = &auth_state.keys;
+        let transcript = &auth_state.transcript;
         let message = match &self.config.certificate {
             None => build_psk_auth(keys, Role::Initiator, transcript, &identity, auth_state.iv),
             Some(credentials) => credentials
@@ -253,7 +254,9 @@ impl Initiator {
         header: &Header,
         message: &[u8],
     ) -> Option<(Identification, Iv)> {
-        let (keys, transcript, iv) = (&auth_state.keys, &auth_state.transcript, auth_state.iv);
+        let keys = &auth_state.keys;
+        let transcript = &auth_state.transcript;
+        let iv = auth_state.iv;
         let is_expected_identity = |identity: &Identification| {
             phase1::identity_matches_address(identity, self.remote.ip())
                 || self.config.key_server_identities.contains(identity)
@@ -275,9 +278,12 @@ impl Initiator {
             credentials.verify_peer_auth(keys, Role::Responder, transcript, &payloads, unix_time);
         // Also check that the peer has a configured key server identity. A valid certificate is not
         // enough, because members get certificates from the same CA.
-        let verified = verified.and_then(|(identity, _)| match is_expected_identity(&identity) {
-            true => Ok(identity),
-            false => Err(CertificateAuthError::UnexpectedIdentity(identity)),
+        let verified = verified.and_then(|(identity, _)| {
+            if is_expected_identity(&identity) {
+                Ok(identity)
+            } else {
+                Err(CertificateAuthError::UnexpectedIdentity(identity))
+            }
         });
         self.auth_error = verified.as_ref().err().cloned();
         Some((verified.ok()?, decrypted.next_iv))

@@ -51,7 +51,8 @@ impl PullExchange {
         protection: &MessageProtection,
         content: &PayloadChain,
     ) -> Result<Vec<u8>, WriteError> {
-        let (id, nonces) = (self.message_id, &self.nonces);
+        let id = self.message_id;
+        let nonces = &self.nonces;
         let (message, iv) =
             protection.hash_and_encrypt(EXCHANGE_TYPE, id, self.iv, nonces, content)?;
         self.iv = iv;

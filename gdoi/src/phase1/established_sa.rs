@@ -194,7 +194,8 @@ mod tests {
 
     #[test]
     fn dpd_ignores_forged_and_replayed_requests() {
-        let (mut local, mut remote) = (test_sa(), test_sa());
+        let mut local = test_sa();
+        let mut remote = test_sa();
         let request =
             local.build_notify(NotifyType::ARE_YOU_THERE, &[0, 0, 0, 7], &mut constant_entropy(1));
         let request = request.expect("fits");
@@ -214,7 +215,8 @@ mod tests {
 
     #[test]
     fn message_ids_are_unique_across_both_peers() {
-        let (mut local, mut remote) = (test_sa(), test_sa());
+        let mut local = test_sa();
+        let mut remote = test_sa();
         for _ in 0..3 {
             let request =
                 local.build_notify(NotifyType::ARE_YOU_THERE, &[], &mut constant_entropy(1));

@@ -197,7 +197,9 @@ fn replay_pull(
     let protection = &keys.protection;
     let message_id = pull[0].0.message_id;
     let mut iv = protection.derive_exchange_iv(last_block, message_id);
-    let (mut nonces, mut policy, mut registration) = (Vec::new(), None, None);
+    let mut nonces = Vec::new();
+    let mut policy = None;
+    let mut registration = None;
     for (number, (header, datagram)) in (1..).zip(pull) {
         assert_eq!(header.exchange, ExchangeType::GROUPKEY_PULL);
         values.assert_next(&format!("IV of PULL {number}"), &iv);

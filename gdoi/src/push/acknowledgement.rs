@@ -62,7 +62,8 @@ pub fn build(kek: &Kek, sequence: u32, identity: &Identification) -> Result<Vec<
 pub fn parse(message: &[u8]) -> Result<Acknowledgement, WireError> {
     let header = Header::parse(message)?;
     if header.exchange != ExchangeType::GROUPKEY_PUSH_ACK {
-        let (field, found) = (FieldLocation::new("exchange type", 18), header.exchange.0);
+        let field = FieldLocation::new("exchange type", 18);
+        let found = header.exchange.0;
         return Err(field.invalid_value_error("35 (GROUPKEY-PUSH-ACK)", found).into());
     }
     let payloads = parse_unencrypted_payloads(&header, message)?;

@@ -48,7 +48,9 @@ impl Responder {
         header: &Header,
         message: &[u8],
     ) -> Result<AuthenticatedPeer, RejectReason> {
-        let (keys, transcript, iv) = (&auth_state.keys, &auth_state.transcript, auth_state.iv);
+        let keys = &auth_state.keys;
+        let transcript = &auth_state.transcript;
+        let iv = auth_state.iv;
         // Treat parse errors as authentication failures. With a wrong pre-shared key, the message
         // decrypts to garbage.
         let verified = verify_psk_auth(keys, Role::Initiator, transcript, iv, header, message);
@@ -86,7 +88,8 @@ impl Responder {
     ) -> Result<AuthenticatedPeer, RejectReason> {
         let credentials = self.config.certificate.as_ref();
         let credentials = credentials.ok_or(RejectReason::NoCertificate)?;
-        let (keys, transcript) = (&auth_state.keys, &auth_state.transcript);
+        let keys = &auth_state.keys;
+        let transcript = &auth_state.transcript;
         let decrypted = keys.protection.decrypt_message(header, auth_state.iv, message);
         let decrypted = decrypted.ok_or(RejectReason::Authentication)?;
         let payloads = decrypted.parse_payloads()?;

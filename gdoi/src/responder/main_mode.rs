@@ -139,7 +139,8 @@ impl Responder {
         if self.associations.len() - self.half_open.sa_count() >= limits.max_associations {
             return Err(RejectReason::AssociationLimit);
         }
-        let (max_half_open, per_source) = (limits.max_half_open, limits.max_half_open_per_source);
+        let max_half_open = limits.max_half_open;
+        let per_source = limits.max_half_open_per_source;
         match self.half_open.check_capacity(
             cx.now,
             reply_path.remote.ip(),
@@ -243,7 +244,8 @@ impl Responder {
         let public = payloads.find_exactly_one(PayloadType::KEY_EXCHANGE)?.body();
         let member_nonce = phase1::parse_nonce(&payloads)?;
         let address = reply_path.remote.ip().to_canonical();
-        let (proposal, method) = (ke_state.proposal, ke_state.method);
+        let proposal = ke_state.proposal;
+        let method = ke_state.method;
         let (pre_shared_key, certificate) = match method {
             AuthMethod::PreSharedKey => {
                 let key = self.config.pre_shared_keys.key(address);
@@ -305,7 +307,8 @@ impl Responder {
             return;
         };
         let max_per_peer = self.config.limits.max_associations_per_peer;
-        let (peer, key) = (&established.phase1.peer, association.table_key());
+        let peer = &established.phase1.peer;
+        let key = association.table_key();
         if let Some((_, oldest)) = self.peers.insert(peer, key, max_per_peer) {
             self.delete_sa(oldest, cx.entropy);
         }

@@ -256,7 +256,8 @@ impl PendingRegistration<'_> {
     /// Adds the HASH payload to an outgoing GROUPKEY-PULL message and encrypts it. Advances the IV.
     fn encrypt_message(&mut self, content: &PayloadChain) -> Result<Vec<u8>, WriteError> {
         let PullExchange { iv, nonces, .. } = &*self.pull;
-        let (protection, id) = (&self.phase1.protection, self.message_id);
+        let protection = &self.phase1.protection;
+        let id = self.message_id;
         let (message, next_iv) =
             protection.hash_and_encrypt(EXCHANGE_TYPE, id, *iv, nonces, content)?;
         self.pull.iv = next_iv;

@@ -50,7 +50,8 @@ pub(crate) struct Attributes<'a> {
 impl<'a> Attributes<'a> {
     /// Parses attributes until `reader` is exhausted.
     pub(crate) fn parse(reader: &mut Reader<'a>) -> Result<Self, ParseError> {
-        let (start, mut all) = (reader.offset(), Vec::new());
+        let start = reader.offset();
+        let mut all = Vec::new();
         while !reader.is_empty() {
             let offset = reader.offset();
             let attribute_type = reader.read_u16("attribute type")?;

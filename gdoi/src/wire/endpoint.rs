@@ -56,7 +56,8 @@ impl Endpoint {
     /// Writes the ID type, port, length and identification data. A subnet is written as address and
     /// mask rather than as a range, because routers support only that form.
     pub(super) fn write(&self, writer: &mut Writer) {
-        let (start, end) = (self.addresses.start(), self.addresses.end());
+        let start = self.addresses.start();
+        let end = self.addresses.end();
         let ([single, subnet, range], size) =
             if start.is_ipv4() { IPV4_ID_TYPES } else { IPV6_ID_TYPES };
         let (id_type, second) = match subnet_mask(self.addresses) {

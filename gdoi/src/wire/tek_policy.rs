@@ -226,7 +226,8 @@ impl TekPolicy {
 /// Parses the SA lifetimes and returns (seconds, kilobytes). Each lifetime is a pair of attributes:
 /// Life Type, then Life Duration.
 fn parse_lifetimes(attributes: &Attributes<'_>) -> Result<(Option<u32>, Option<u32>), ParseError> {
-    let (mut seconds, mut kilobytes) = (None, None);
+    let mut seconds = None;
+    let mut kilobytes = None;
     for (life_type, duration) in attributes.iter().zip(attributes.iter().skip(1)) {
         if (life_type.attribute_type, duration.attribute_type)
             != (ATTR_LIFE_TYPE, ATTR_LIFE_DURATION)

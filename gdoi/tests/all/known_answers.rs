@@ -94,7 +94,8 @@ fn rejects_replay_with_different_signature_encoding() {
     let [(first, _), (second, _)] = PUSH_ENCODINGS;
     assert!(receiver.handle_message(now, &test_vector(first)).is_ok());
     let replayed = receiver.handle_message(now, &test_vector(second)).err();
-    let (sequence, last) = (5, 5);
+    let sequence = 5;
+    let last = 5;
     assert_eq!(replayed, Some(PushError::Replayed { sequence, last }));
 }
 

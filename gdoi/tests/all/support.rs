@@ -103,7 +103,8 @@ impl Pair {
     ) -> Self {
         let now = Instant::now();
         let mut entropy = SeededEntropy::new(seed);
-        let (local, remote) = (member_address(), server_address());
+        let local = member_address();
+        let remote = server_address();
         Self {
             now,
             link: Link::default(),
@@ -186,13 +187,15 @@ impl Pair {
 
     /// Hands a datagram to the key server as if it had come from `source`.
     pub(crate) fn inject_to_server(&mut self, source: SocketAddr, payload: &[u8]) {
-        let (now, entropy) = (self.now, &mut self.entropy);
+        let now = self.now;
+        let entropy = &mut self.entropy;
         self.server.handle_datagram(now, server_address(), source, payload, entropy);
     }
 
     /// Hands a datagram to the member as if it had come from the key server.
     pub(crate) fn inject_to_member(&mut self, payload: &[u8]) {
-        let (now, entropy) = (self.now, &mut self.entropy);
+        let now = self.now;
+        let entropy = &mut self.entropy;
         let (local, remote) = self.member.socket_addresses();
         self.member.handle_datagram(now, local, remote, payload, entropy);
     }
@@ -213,7 +216,8 @@ impl Pair {
                 idle = false;
                 if let initiator::Event::Policy(policy) = &event {
                     assert_eq!(**policy, (self.offer)());
-                    let (now, sender_ids) = (self.now, self.requested_sender_ids);
+                    let now = self.now;
+                    let sender_ids = self.requested_sender_ids;
                     assert!(self.member.accept_policy(now, sender_ids, &mut self.entropy));
                 } else {
                     self.member_events.push(event);

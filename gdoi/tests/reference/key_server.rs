@@ -77,7 +77,8 @@ impl KeyServer {
             {
                 self.handle_acknowledgement(&datagram);
             } else {
-                let (local, entropy) = (self.port.address, &mut self.entropy);
+                let local = self.port.address;
+                let entropy = &mut self.entropy;
                 self.responder.handle_datagram(now, local, remote, &datagram, entropy);
             }
         }

@@ -27,7 +27,8 @@ impl Member {
         let mut entropy = SeededEntropy::new(2);
         let secret = Secret::from_slice(PRE_SHARED_KEY);
         let config = Config::new(secret, Identification::from_group_id(GROUP));
-        let (local, remote) = (port.address, SocketAddr::from((SERVER, 848)));
+        let local = port.address;
+        let remote = SocketAddr::from((SERVER, 848));
         Self {
             initiator: Initiator::new(config, local, remote, Instant::now(), &mut entropy),
             port,
@@ -62,7 +63,8 @@ impl Member {
         let now = Instant::now();
         let header = Header::parse(datagram).expect("a header");
         if header.exchange != ExchangeType::GROUPKEY_PUSH {
-            let (local, entropy) = (self.port.address, &mut self.entropy);
+            let local = self.port.address;
+            let entropy = &mut self.entropy;
             self.initiator.handle_datagram(now, local, remote, datagram, entropy);
             return;
         }

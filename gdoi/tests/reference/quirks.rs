@@ -13,7 +13,8 @@ use crate::network::{MEMBER, Network, Process, SERVER};
 /// Starts `probe.py` as `role`.
 fn start(network: &Network, role: &str, quirks: &[&str]) -> Process {
     let (local, remote) = if role == "member" { (MEMBER, SERVER) } else { (SERVER, MEMBER) };
-    let (local_arg, remote_arg) = (local.to_string(), remote.to_string());
+    let local_arg = local.to_string();
+    let remote_arg = remote.to_string();
     network.start(local, "probe.py", &[&[role, &local_arg, &remote_arg], quirks].concat())
 }
 

@@ -115,7 +115,8 @@ mod tests {
 
     #[test]
     fn esp_and_keep_alives_are_not_ike() {
-        let (local, remote) = (address(4500), address(31_000));
+        let local = address(4500);
+        let remote = address(31_000);
         assert_eq!(strip_non_esp_marker(local, remote, &[0xff]), None);
         assert_eq!(strip_non_esp_marker(local, remote, &[0xc0, 0xff, 0xee, 1, 0, 0]), None);
         assert_eq!(strip_non_esp_marker(local, remote, &[]), None);

@@ -142,7 +142,8 @@ pub(crate) fn select_proposal(
     let registration = offered.iter().find_map(|proposal| {
         let accepted = criteria.proposals.iter();
         accepted.filter(|accepted| possible(accepted.key_exchange)).find_map(|accepted| {
-            let (ciphers, prf) = (&SUPPORTED_CIPHERS[..1], [accepted.prf.id()]);
+            let ciphers = &SUPPORTED_CIPHERS[..1];
+            let prf = [accepted.prf.id()];
             select_transforms(proposal, accepted.key_exchange, ciphers, &prf, true)
         })
     });

@@ -116,7 +116,8 @@ impl ReassemblyBuffer {
     ///
     /// The caller must validate the Fragment Number and Total Fragments fields.
     pub(crate) fn insert_or_replace(&mut self, now: Instant, fragment: DecryptedFragment) {
-        let (message_id, position) = (fragment.message_id, fragment.position);
+        let message_id = fragment.message_id;
+        let position = fragment.position;
         let is_same_message =
             |set: &FragmentSet| set.message_id == message_id && set.total == position.total;
         let existing = self.set.take().filter(is_same_message);

@@ -76,10 +76,8 @@ fn psk_auth_matches_test_vector() {
     let schedule = schedule(Role::Responder);
     let transcript = Transcript { request: decode_hex(REQUEST), response: decode_hex(RESPONSE) };
     let auth_context = AuthContext { schedule: &schedule, transcript: &transcript, message_id: 1 };
-    let (member, server) = (
-        Identification::from_fqdn("gm1.example.org"),
-        Identification::from_fqdn("gcks.example.org"),
-    );
+    let member = Identification::from_fqdn("gm1.example.org");
+    let server = Identification::from_fqdn("gcks.example.org");
     let key = pre_shared_key();
     let auth = auth_context.create_shared_key_auth(Role::Initiator, &member, &key);
     assert_eq!(auth, Authentication::SharedKey(decode_hex(AUTH_INITIATOR)));

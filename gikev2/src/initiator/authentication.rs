@@ -175,7 +175,8 @@ impl Initiator {
                 )?;
             }
             (Credentials::Certificate(credentials), Authentication::Signature { .. }) => {
-                let (anchors, unix_time) = (&credentials.trust_anchors, self.unix_time);
+                let anchors = &credentials.trust_anchors;
+                let unix_time = self.unix_time;
                 auth_context.verify_certificate(
                     Role::Responder,
                     identity,

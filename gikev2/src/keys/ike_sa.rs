@@ -106,7 +106,8 @@ impl IkeSaKeys {
         seed: &KeyDerivationSeed<'_>,
         skeyseed: &Secret,
     ) -> Result<Self, DerivationError> {
-        let (prf_key_len, aead_key_len) = (prf.output_length(), aead.keying_material_length());
+        let prf_key_len = prf.output_length();
+        let aead_key_len = aead.keying_material_length();
         let parts =
             [seed.initiator_nonce, seed.responder_nonce, seed.initiator_spi, seed.responder_spi];
         let material =

@@ -174,18 +174,6 @@ impl KeyTree {
         self.nodes.range(first..).map(|(position, _)| position.index)
     }
 
-    /// Returns the lowest free leaf, or `None` if the tree is full.
-    pub fn first_free_leaf(&self) -> Option<u32> {
-        let mut free = 0;
-        for used in self.occupied_leaves() {
-            if used != free {
-                break;
-            }
-            free += 1;
-        }
-        (free < MAX_LEAVES).then_some(free)
-    }
-
     /// Computes the tree change that adds a member at `leaf`. Generates keys for the leaf and for
     /// any missing ancestors.
     ///

@@ -202,7 +202,8 @@ mod tests {
 
     #[test]
     fn response_is_bound_to_query_and_member() {
-        let (key, other) = (Secret::new(vec![1; 32]), Secret::new(vec![2; 32]));
+        let key = Secret::new(vec![1; 32]);
+        let other = Secret::new(vec![2; 32]);
         let request = build_time_query(SPI, 77, 5, 12_000, &key).expect("a message");
         let query = parse(&request).expect("a valid query");
         assert_eq!((query.registration_id, query.estimate_ms), (77, 12_000));

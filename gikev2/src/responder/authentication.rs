@@ -97,7 +97,8 @@ impl Responder {
             }
             Authentication::Signature { .. } => {
                 let credentials = self.config.certificate.as_ref().ok_or_else(not_accepted)?;
-                let (anchors, time) = (&credentials.trust_anchors, self.unix_time);
+                let anchors = &credentials.trust_anchors;
+                let time = self.unix_time;
                 let certificate = auth_context.verify_certificate(
                     Role::Initiator,
                     identity,

@@ -85,8 +85,8 @@ impl<Name: Ord + Copy> HalfOpenTable<Name> {
     /// Sources with similar numbers of SAs should not displace each other. This method therefore
     /// returns `None` if the source has fewer than `2 * (n + 1)` SAs, where `requester` has `n`.
     fn find_sa_to_evict(&self, requester: IpAddr) -> Option<(Name, Instant)> {
-        let (prefix, min_count) =
-            (source_prefix(requester), 2 * (self.count_for_source(requester) + 1));
+        let prefix = source_prefix(requester);
+        let min_count = 2 * (self.count_for_source(requester) + 1);
         let others = self.by_source.iter().filter(|(other, _)| **other != prefix);
         let (_, busiest) = others.max_by_key(|(_, sas)| sas.len())?;
         let (oldest, created_at) = busiest.first_key_value()?;

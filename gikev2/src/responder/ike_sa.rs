@@ -313,7 +313,8 @@ impl IkeSa {
         request: &Header,
         payloads: &[Payload],
     ) -> Result<Vec<Vec<u8>>, WriteError> {
-        let (exchange, message_id) = (request.exchange, request.message_id);
+        let exchange = request.exchange;
+        let message_id = request.message_id;
         let chain = PayloadChain::write(payloads)?;
         let header = self.build_header(exchange, true, message_id);
         if exchange == ExchangeType::IKE_INTERMEDIATE {

@@ -53,7 +53,8 @@ mod tests {
 
     #[test]
     fn peer_over_limit_evicts_only_its_own_oldest_sa() {
-        let (one, same) = (Identification::from_fqdn("m-1"), Identification::from_fqdn("M-1"));
+        let one = Identification::from_fqdn("m-1");
+        let same = Identification::from_fqdn("M-1");
         let other = Identification::from_fqdn("m-2");
         let mut peers = PeerSaTable::default();
         assert_eq!(peers.insert(&other, 1, 2), None);

@@ -124,7 +124,8 @@ impl Responder {
         let leave_reasons = [NotifyType::NO_PROPOSAL_CHOSEN, NotifyType::REGISTRATION_FAILED];
         if let Some(reason) = leave_reasons.into_iter().find(|reason| request.has_notify(*reason)) {
             sa.set_idle_deadline(cx.now + self.config.limits.idle_timeout);
-            let (ike_sa, remote) = (IkeSaHandle(sa.serial), reply_path.remote);
+            let ike_sa = IkeSaHandle(sa.serial);
+            let remote = reply_path.remote;
             self.events.push_back(Event::Left { ike_sa, identity, group, reason, remote });
             return self.send_response(sa, reply_path, header, &[]);
         }

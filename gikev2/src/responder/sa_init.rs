@@ -130,7 +130,9 @@ impl Responder {
             Payload::Nonce(Nonce(local_nonce)),
         ];
         if request.has_notify(NotifyType::NAT_DETECTION_SOURCE_IP) {
-            let (spi, local, remote) = (header.initiator_spi, reply_path.local, reply_path.remote);
+            let spi = header.initiator_spi;
+            let local = reply_path.local;
+            let remote = reply_path.remote;
             payloads.extend(nat::build_nat_detection_notifications(
                 spi,
                 responder_spi,
@@ -166,7 +168,8 @@ impl Responder {
         let serial = self.next_serial;
         self.next_serial += 1;
         let transcript = Transcript { request: datagram.to_vec(), response: response.clone() };
-        let (now, config) = (cx.now, &self.config);
+        let now = cx.now;
+        let config = &self.config;
         let sa = IkeSa::new(now, config, serial, reply_path, peer, schedule, transcript);
         self.half_open.insert(cx.now, reply_path.remote.ip(), serial);
         self.by_spi.insert(responder_spi, serial);
@@ -186,7 +189,8 @@ impl Responder {
         request: &Payloads,
         nonce: &[u8],
     ) -> Result<(), SaInitRejection> {
-        let (remote, spi) = (reply_path.remote, header.initiator_spi);
+        let remote = reply_path.remote;
+        let spi = header.initiator_spi;
         let limits = &self.config.limits;
         if !self.half_open.requires_cookie(remote.ip(), limits) {
             return Ok(());
@@ -219,8 +223,8 @@ impl Responder {
         if self.sas.len() >= limits.effective_capacity(limits.max_ike_sas) {
             return Err(SaInitRejection::new_silent_drop(RejectReason::IkeSaLimit));
         }
-        let (max_half_open, per_source) =
-            (limits.effective_capacity(limits.max_half_open), limits.max_half_open_per_source);
+        let max_half_open = limits.effective_capacity(limits.max_half_open);
+        let per_source = limits.max_half_open_per_source;
         match self.half_open.check_capacity(now, remote.ip(), max_half_open, per_source) {
             HalfOpenAdmission::Free if self.in_progress.len() >= limits.max_registrations => {
                 let half = (limits.max_registrations / 2).max(1);

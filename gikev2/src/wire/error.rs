@@ -113,13 +113,15 @@ impl FieldLocation {
 
     /// Returns a [`ParseError::Duplicate`] for this field.
     pub fn duplicate_field_error(self) -> ParseError {
-        let (field, offset) = (self.name, self.offset);
+        let field = self.name;
+        let offset = self.offset;
         ParseError::Duplicate { field, offset }
     }
 
     /// Returns a [`ParseError::Missing`] for this field.
     pub fn missing_field_error(self) -> ParseError {
-        let (field, offset) = (self.name, self.offset);
+        let field = self.name;
+        let offset = self.offset;
         ParseError::Missing { field, offset }
     }
 

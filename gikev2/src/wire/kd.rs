@@ -107,7 +107,8 @@ impl WrappedKey {
     }
 
     fn write(&self, writer: &mut Writer, attribute_type: u16) -> Result<(), WriteError> {
-        let (key_id, kwk_id) = (self.key_id.to_be_bytes(), self.kwk_id.to_be_bytes());
+        let key_id = self.key_id.to_be_bytes();
+        let kwk_id = self.kwk_id.to_be_bytes();
         let value = [&key_id[..], &kwk_id, &self.encrypted].concat();
         writer.write_long_attribute(attribute_type, &value)
     }

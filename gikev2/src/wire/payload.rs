@@ -280,7 +280,8 @@ impl Payload {
             }
             PayloadType::KEY_DOWNLOAD => Self::KeyDownload(KeyDownload::parse(body)?),
             PayloadType::ENCRYPTED | PayloadType::ENCRYPTED_FRAGMENT => {
-                let (field, found) = (body.field_location("payload type"), raw.payload_type.0);
+                let field = body.field_location("payload type");
+                let found = raw.payload_type.0;
                 return Err(field.invalid_value_error(
                     "a type other than SK or SKF inside an encrypted payload",
                     found,

@@ -99,11 +99,6 @@ impl AddressRange {
         }
     }
 
-    /// Returns whether the range contains all of `other`.
-    pub fn contains_range(&self, other: &Self) -> bool {
-        self.contains(other.start()) && self.contains(other.end())
-    }
-
     /// Returns whether the range covers its entire address family.
     pub fn matches_all_addresses(&self) -> bool {
         matches!(*self, Self::ANY_V4 | Self::ANY_V6)
@@ -128,7 +123,8 @@ impl AddressRange {
 
     /// Returns the intersection of the two ranges, or `None` if they are disjoint.
     pub fn intersection(&self, other: &Self) -> Option<Self> {
-        let (start, end) = (self.start().max(other.start()), self.end().min(other.end()));
+        let start = self.start().max(other.start());
+        let end = self.end().min(other.end());
         Self::new(start, end).filter(|_| self.overlaps(other))
     }
 

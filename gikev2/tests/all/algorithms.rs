@@ -78,7 +78,9 @@ fn check_key_exchange_vector(
     shared: &str,
 ) {
     for ([private, public], [_, peer]) in [(ours, theirs), (theirs, ours)] {
-        let (public, peer, shared) = (decode_hex(public), decode_hex(peer), decode_hex(shared));
+        let public = decode_hex(public);
+        let peer = decode_hex(peer);
+        let shared = decode_hex(shared);
         let pending =
             PendingKeyExchange::new(method, &mut entropy_from_hex(private)).expect("a key");
         assert_eq!(hex::encode(pending.public_value()), hex::encode(&public));

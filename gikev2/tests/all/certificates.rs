@@ -63,7 +63,8 @@ fn builds_path_from_intermediates_in_any_order() {
     let first = intermediate("first", BasicConstraints::Constrained(1), &root);
     let second = intermediate("second", BasicConstraints::Constrained(0), &first);
     let leaf = issue(&params("m-1"), &second);
-    let (first, second) = (der(&first), der(&second));
+    let first = der(&first);
+    let second = der(&second);
     assert_eq!(verify(&root, &[&leaf, &second, &first], NOW), Ok(()));
     assert_eq!(verify(&root, &[&leaf, &first, &second], NOW), Ok(()));
     assert!(matches!(
@@ -120,7 +121,8 @@ fn checks_validity_period_of_whole_chain() {
 
 #[test]
 fn distinguishes_bad_signature_from_unknown_issuer() {
-    let (trusted, untrusted) = (root(), root());
+    let trusted = root();
+    let untrusted = root();
     let leaf = issue(&params("m-1"), &untrusted);
     assert!(matches!(verify(&trusted, &[&leaf], NOW), Err(CertificateError::BadSignature { .. })));
     let mut changed = issue(&params("m-1"), &trusted);

@@ -87,7 +87,8 @@ fn shared_secret() -> (PendingKeyExchange, PendingKeyExchange, Secret) {
 
 fn ike_sa_keys() -> IkeSaKeys {
     let (_, _, shared) = shared_secret();
-    let (ni, nr) = (sequential_bytes(0xa0, 32), sequential_bytes(0xc0, 32));
+    let ni = sequential_bytes(0xa0, 32);
+    let nr = sequential_bytes(0xc0, 32);
     let seed = KeyDerivationSeed {
         initiator_spi: &decode_hex("0102030405060708"),
         responder_spi: &decode_hex("1112131415161718"),

@@ -47,7 +47,8 @@ fn detects_unusable_local_certificate() {
     let identity = Identification::from_fqdn(NAME);
     let check =
         |chain: &[Vec<u8>], key: &KeyPair| make_credentials(chain, key).check_identity(&identity);
-    let (good, intermediate) = (issue(params("edge", NAME)), root.der().to_vec());
+    let good = issue(params("edge", NAME));
+    let intermediate = root.der().to_vec();
 
     let chain = [good.clone(), intermediate.clone()];
     let credentials = make_credentials(&chain, &local_key);

@@ -10,7 +10,7 @@ use std::collections::BTreeMap;
 use std::net::SocketAddr;
 use std::time::{Duration, Instant};
 
-use gikev2::exchange::authentication::{Credentials, PreSharedKeys};
+use gikev2::exchange::authentication::Credentials;
 use gikev2::exchange::identity::IdentityPattern;
 use gikev2::initiator::{self, IkeSaPurpose, Initiator, RegistrationParameters};
 use gikev2::responder::{
@@ -20,6 +20,7 @@ use gikev2::responder::{
 use gikev2::wire::{IdType, Identification};
 use gikev2::{Secret, Transmit};
 use test_support::SeededEntropy;
+use test_support::SinglePsk;
 
 /// 2026-07-01 00:00 UTC, which is within the validity period of the [`pki`] certificates.
 pub(crate) const UNIX_TIME: u64 = 1_782_864_000;
@@ -50,18 +51,6 @@ impl Default for Link {
             max_payload: 65_000,
             nat: None,
         }
-    }
-}
-
-/// Key store with a pre-shared key for exactly one identity.
-pub(crate) struct SinglePsk {
-    pub(crate) identity: Identification,
-    pub(crate) key: Secret,
-}
-
-impl PreSharedKeys for SinglePsk {
-    fn key(&self, identity: &Identification) -> Option<&Secret> {
-        (identity == &self.identity).then_some(&self.key)
     }
 }
 
@@ -331,7 +320,8 @@ impl Pair {
         }
         let copies =
             if self.entropy.random_below(100) < self.link.duplicate_percent { 2 } else { 1 };
-        let (mut source, mut destination) = (local, remote);
+        let mut source = local;
+        let mut destination = remote;
         if let Some(nat) = self.link.nat {
             if to_server {
                 source = nat(source);
@@ -359,7 +349,9 @@ impl Pair {
 
     fn deliver(&mut self, packet: InFlightPacket) {
         let InFlightPacket { to_server, source, destination, payload } = packet;
-        let (now, unix_time, entropy) = (self.now, self.unix_time, &mut self.entropy);
+        let now = self.now;
+        let unix_time = self.unix_time;
+        let entropy = &mut self.entropy;
         if to_server {
             self.server.handle_datagram(now, unix_time, destination, source, &payload, entropy);
         } else {

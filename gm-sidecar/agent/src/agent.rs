@@ -12,7 +12,7 @@ use std::{fs, thread};
 
 use clap::Args;
 use crds::enrolment::NodeLimitation;
-use gm_core::node::{KEY_WAIT_TIMEOUT, Role, Succession};
+use gm_feed::node::{KEY_WAIT_TIMEOUT, Role, Succession};
 use gm_sidecar_member::agent_api::{self, Request, Response, Sandbox};
 use gm_sidecar_member::kernel::netfilter::conntrack_table::{ConntrackTable, SocketPair};
 use gm_sidecar_member::kernel::open_connections;
@@ -189,7 +189,8 @@ impl Agent {
         if self.installer.is_config_volatile() {
             limitations.push(NodeLimitation::VolatileCniDirectory);
         }
-        tracing::info!(?limitations, "members can run on this node");
+        let has_redirect = requirements::has_redirect_features();
+        tracing::info!(?limitations, has_redirect, "members can run on this node");
         limitations
     }
 
@@ -428,7 +429,8 @@ mod tests {
 
     #[test]
     fn a_main_thread_that_fails_or_panics_shuts_the_agent_down() {
-        let (failed, panicked) = (agent(), agent());
+        let failed = agent();
+        let panicked = agent();
         failed.spawn_critical_thread("test", |_| Err(NodeError::Interrupted));
         assert!(failed.exit.wait().is_err());
         panicked.spawn_critical_thread("test", |_| panic!("expected by the test"));

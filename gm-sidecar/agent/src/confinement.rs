@@ -73,7 +73,8 @@ pub fn apply(state_dir: &Path) -> Result<PathBuf, NodeError> {
 
 fn switch_user() -> io::Result<()> {
     let id = user_id()?;
-    let (user, group) = (Uid::from_raw(id), Gid::from_raw(id));
+    let user = Uid::from_raw(id);
+    let group = Gid::from_raw(id);
     prctl::set_keepcaps(true)?;
     setgroups(&[])?;
     setresgid(group, group, group)?;

@@ -54,9 +54,10 @@ pub(crate) struct AgentCgroup {
 impl AgentCgroup {
     /// Finds the pod `uid` in the node's `/sys/fs/cgroup`, which is mounted at `mount`.
     pub(crate) fn find(mount: &Path, uid: &str, millicores: u32) -> Result<Self, NodeError> {
-        let (scale, root) = match mount.join("cgroup.controllers").exists() {
-            true => (V2, mount.to_owned()),
-            false => (V1, mount.join("cpu")),
+        let (scale, root) = if mount.join("cgroup.controllers").exists() {
+            (V2, mount.to_owned())
+        } else {
+            (V1, mount.join("cpu"))
         };
         let this = Self {
             scale,
@@ -104,7 +105,8 @@ fn read_weight(file: &Path) -> Result<u32, NodeError> {
 
 /// Searches breadth first, so that a cgroup that a container has created cannot pose as a pod's.
 fn find_pod(root: &Path, uid: &str, max_depth: usize) -> Result<PathBuf, NodeError> {
-    let (name, mut level) = (format!("pod{uid}"), vec![root.to_owned()]);
+    let name = format!("pod{uid}");
+    let mut level = vec![root.to_owned()];
     for _ in 0..max_depth {
         let children = level.iter().flat_map(|it| list_directory(it));
         level = children.filter(|it| it.is_dir()).collect();

@@ -5,7 +5,7 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
 use crds::node_member::PodName;
-use gm_core::node::Blocker;
+use gm_feed::node::Blocker;
 use gm_sidecar_member::agent_api::RequestError;
 use gm_sidecar_member::privileges::PrivilegeError;
 use gm_sidecar_member::runner::RunError;

@@ -16,7 +16,7 @@ use crds::feed::{
     Response, encode,
 };
 use crds::pod::ENROLMENT_DIRECTORY;
-use gm_core::feed::{Relay, RelayOutput, Save};
+use gm_feed::{Relay, RelayOutput, Save};
 use gm_sidecar_member::agent_api::Sandbox;
 use gm_sidecar_member::feed::Journal;
 use gm_sidecar_member::kernel::host_exemption::HostExemption;
@@ -65,7 +65,7 @@ fn update_relay_and_send_outputs(
     let mut streams = lock(streams);
     change(&mut streams);
     let from = streams.relay.own_services_from();
-    (streams.own_services_from).send_if_modified(|old| std::mem::replace(old, from) != from);
+    streams.own_services_from.send_if_modified(|old| std::mem::replace(old, from) != from);
     for output in streams.relay.take_outputs() {
         match output {
             RelayOutput::Operator(request) => {
@@ -144,7 +144,8 @@ async fn serve_member(
     catalogs: Catalogs,
 ) -> io::Result<()> {
     let sandboxes = find_own_sandboxes(&stream)?;
-    let (mut stream, mut name) = (BufReader::new(stream), String::new());
+    let mut stream = BufReader::new(stream);
+    let mut name = String::new();
     (&mut stream).take(MAX_REQUEST_BYTES).read_line(&mut name).await?;
     let name = name.strip_suffix('\n').ok_or(io::ErrorKind::InvalidData)?;
     let group = {
@@ -159,7 +160,8 @@ async fn serve_member(
     let (sender, outgoing) = json_lines::channel();
     update_relay_and_send_outputs(&group.streams, |streams| {
         streams.members.insert(id, sender);
-        streams.relay.subscribe(id);
+        let sandbox = sandboxes.iter().flatten().next();
+        streams.relay.subscribe(id, sandbox.map(|sandbox| sandbox.pod.uid.clone()));
     });
     let result =
         json_lines::run_stream(stream, outgoing, MAX_REQUEST_BYTES, IDLE_TIMEOUT, |request| {
@@ -196,7 +198,8 @@ impl GroupRelay {
             state.relay.restore(saved, clock::now());
         }
         let from = state.own_services_from.subscribe();
-        let (streams, mut tasks) = (Arc::new(Mutex::new(state)), JoinSet::new());
+        let streams = Arc::new(Mutex::new(state));
+        let mut tasks = JoinSet::new();
         tasks.spawn(refresh_services(Arc::clone(&streams), from, catalogs));
         let shared = Arc::clone(&streams);
         tasks.spawn(async move {
@@ -297,7 +300,8 @@ mod tests {
     #[test]
     fn a_member_speaks_only_for_its_own_pod_and_addresses() {
         let own: Sandbox = serde_json::from_str(RELEASED_SANDBOX).expect("a sandbox");
-        let (mut other_pod, mut other_address) = (own.clone(), own.clone());
+        let mut other_pod = own.clone();
+        let mut other_address = own.clone();
         other_pod.pod.uid.push('1');
         other_address.addresses.push([10, 9, 9, 9].into());
         for (claimed, expected) in [(&own, true), (&other_pod, false), (&other_address, false)] {

@@ -200,7 +200,8 @@ fn is_in_memory(directory: &Path, mountinfo: &str) -> bool {
     let (_, file_system) = above.max_by_key(|(point, _)| point.len()).unwrap_or_default();
     let mut fields = file_system.split([' ', ',']);
     matches!(fields.next(), Some("tmpfs" | "ramfs"))
-        || (fields.filter_map(|option| option.strip_prefix("upperdir=")))
+        || fields
+            .filter_map(|option| option.strip_prefix("upperdir="))
             .any(|upper| upper.starts_with("/tmp/") || upper.starts_with("/run/"))
 }
 

@@ -12,14 +12,16 @@ use std::time::{Duration, Instant};
 use crds::enrolment::NodeLimitation;
 use crds::node_member::StartFailure;
 use crds::pod;
-use gm_core::node::{NewMember, ProcessLifecycle, StartAction, StopAction};
+use gm_feed::node::{NewMember, ProcessLifecycle, StartAction, StopAction};
 use gm_sidecar_member::agent_api::Sandbox;
 use gm_sidecar_member::control::client;
 use gm_sidecar_member::pod::log_file::LogWriter;
 use gm_sidecar_member::pod::probe::{self, Probe};
 use gm_sidecar_member::pod::{
-    NODE_LIMITATIONS_ENV_VAR, POD_JOINS_INBOUND_ONLY_ENV_VAR, POD_WAS_RUNNING_ENV_VAR, heartbeat,
+    NODE_HAS_REDIRECT_ENV_VAR, NODE_LIMITATIONS_ENV_VAR, POD_JOINS_INBOUND_ONLY_ENV_VAR,
+    POD_WAS_RUNNING_ENV_VAR, heartbeat,
 };
+use gm_sidecar_member::requirements::has_redirect_features;
 use gm_sidecar_member::{datapath, messages};
 use nix::sys::signal::{Signal, kill};
 use nix::unistd::Pid;
@@ -298,7 +300,9 @@ impl Member {
     /// even heartbeats.
     fn forward_log(&self, log: UnixStream, child: &mut Child) {
         let pod = &self.sandbox.pod;
-        let (mut log, mut line, mut missed) = (BufReader::new(log), Vec::new(), 0);
+        let mut log = BufReader::new(log);
+        let mut line = Vec::new();
+        let mut missed = 0;
         loop {
             match (&mut log).take(MAX_LOG_LINE_BYTES).read_until(b'\n', &mut line) {
                 Ok(0) => return,
@@ -361,8 +365,9 @@ fn build_member_command(sandbox: &Sandbox, limitations: &[NodeLimitation]) -> Co
         .env(pod::INTERFACES, sandbox.member.interfaces.join(","))
         .env(pod::FAILURE_MODE, sandbox.member.failure_mode.as_str())
         .envs(sandbox.was_running.then_some((POD_WAS_RUNNING_ENV_VAR, "true")))
-        .envs((sandbox.joins_inbound_only).then_some((POD_JOINS_INBOUND_ONLY_ENV_VAR, "true")))
+        .envs(sandbox.joins_inbound_only.then_some((POD_JOINS_INBOUND_ONLY_ENV_VAR, "true")))
         .env(NODE_LIMITATIONS_ENV_VAR, serde_json::json!(limitations).to_string())
+        .envs(has_redirect_features().then_some((NODE_HAS_REDIRECT_ENV_VAR, "true")))
         .env("GETVPN_LOG", &sandbox.member.log)
         .env("GETVPN_LOG_FORMAT", "json");
     command

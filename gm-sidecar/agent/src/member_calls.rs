@@ -88,7 +88,7 @@ fn serve_call(mut stream: &UnixStream, record: &SandboxRecord) -> io::Result<()>
 
 /// Connects to the relay from an address that names the pod. Older relays ignore that address.
 fn subscribe(sandbox: &Sandbox, group: &str) -> Result<OwnedFd, NodeError> {
-    if (sandbox.groups.as_ref()).is_some_and(|groups| !groups.contains(group)) {
+    if sandbox.groups.as_ref().is_some_and(|groups| !groups.contains(group)) {
         return Err(NodeError::NotOwn("group"));
     }
     let path = feed_relay::socket_path();

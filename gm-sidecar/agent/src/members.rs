@@ -70,7 +70,7 @@ impl Members {
             return Ok(Arc::clone(&supervisor.member));
         }
         let share =
-            (inner.cgroup.as_ref()).and_then(|it| ok_or_warn(it.read_share(&sandbox.pod.uid)));
+            inner.cgroup.as_ref().and_then(|it| ok_or_warn(it.read_share(&sandbox.pod.uid)));
         let supervisor =
             Supervisor::start(sandbox, share.unwrap_or_default(), inner.limitations.clone())?;
         let member = Arc::clone(&supervisor.member);
@@ -151,7 +151,7 @@ impl Members {
 
     pub(crate) fn list_start_failures(&self) -> Vec<StartFailure> {
         let inner = lock(&self.0);
-        let members = Vec::from_iter(inner.supervisors.values().map(|it| Arc::clone(&it.member)));
+        let members: Vec<_> = inner.supervisors.values().map(|it| Arc::clone(&it.member)).collect();
         drop(inner);
         let failures = members.iter().filter_map(|it| it.find_start_failure());
         failures.take(StartFailure::MAX_PER_REQUEST).collect()

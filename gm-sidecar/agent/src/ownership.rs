@@ -38,10 +38,7 @@ fn transfer_tree(path: &Path, user: u32, kept: &str, depth: usize) -> io::Result
         }
     }
     if metadata.uid() == 0 && !metadata.is_symlink() {
-        let mode = match metadata.is_dir() {
-            true => DIRECTORY_MODE,
-            false => FILE_MODE,
-        };
+        let mode = if metadata.is_dir() { DIRECTORY_MODE } else { FILE_MODE };
         fs::set_permissions(&resolved, Permissions::from_mode(mode))?;
         chown(&resolved, Some(user), Some(0))?;
     }

@@ -102,7 +102,8 @@ mod tests {
 
     #[test]
     fn the_agent_is_ready_once_installed_unless_its_configuration_keeps_disappearing() {
-        let (mut readiness, now) = (Readiness::new(), Instant::now());
+        let mut readiness = Readiness::new();
+        let now = Instant::now();
         readiness.check_ready(true, now).expect_err("taking over");
         readiness.record_missing_config(now);
         readiness.record_install(Ok(()));

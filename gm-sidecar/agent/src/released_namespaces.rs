@@ -43,7 +43,9 @@ pub(crate) async fn watch(agent: &AgentClient) -> io::Result<()> {
     // Until the first list is complete, the agent keeps what an earlier worker has seen.
     changes.next().await;
     loop {
-        let releases: BTreeMap<String, String> = (namespaces.state().iter())
+        let releases: BTreeMap<String, String> = namespaces
+            .state()
+            .iter()
             .filter_map(|it| Some((it.name_any(), it.labels().get(RELEASED_LABEL)?.clone())))
             .collect();
         let call = Call::Release(releases.keys().cloned().collect());
@@ -81,7 +83,8 @@ pub(crate) fn release_pods(members: &Members, namespaces: &BTreeSet<String>) -> 
         }
     };
     std::thread::scope(|scope| {
-        let threads = Vec::from_iter(pods.into_iter().map(|pod| scope.spawn(move || release(pod))));
+        let threads: Vec<_> =
+            pods.into_iter().map(|pod| scope.spawn(move || release(pod))).collect();
         threads.into_iter().filter_map(|it| it.join().ok()?).collect()
     })
 }

@@ -108,9 +108,10 @@ impl SandboxRecord {
     ) -> Result<(), NodeError> {
         let mut sandbox = lock(&self.0);
         sandbox.groups.get_or_insert_default().extend(groups);
-        match has_sandbox(&sandbox.id) {
-            true => save_sandbox(&member_directory(&sandbox.id), &sandbox),
-            false => Ok(()),
+        if has_sandbox(&sandbox.id) {
+            save_sandbox(&member_directory(&sandbox.id), &sandbox)
+        } else {
+            Ok(())
         }
     }
 }
@@ -197,7 +198,8 @@ mod tests {
     #[ignore = "needs root"]
     fn a_record_that_the_member_has_replaced_is_ignored() {
         let directory = tempfile::tempdir().expect("a directory");
-        let (file, log) = (directory.path().join(SANDBOX_FILE), directory.path().join("log"));
+        let file = directory.path().join(SANDBOX_FILE);
+        let log = directory.path().join("log");
         fs::write(&file, RELEASED_SANDBOX).expect("written");
         assert!(load_sandbox(directory.path()).is_some());
         std::os::unix::fs::chown(&file, Some(7), None).expect("the member's file");

@@ -4,7 +4,7 @@ use std::os::unix::net::UnixStream;
 use std::time::Instant;
 
 use crds::member_report::Report;
-use gm_core::node::{Blocker, NewMember, Node, Takeover, TakeoverAction};
+use gm_feed::node::{Blocker, NewMember, Node, Takeover, TakeoverAction};
 use gm_sidecar_member::agent_api::{self, Request};
 use gm_sidecar_member::control::client;
 use gm_sidecar_member::messages;

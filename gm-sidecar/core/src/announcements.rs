@@ -131,10 +131,7 @@ impl Packet {
         let Self { traffic_class: class, hop_limit, .. } = *self;
         // A raw socket fills in the checksum of the IPv4 header.
         #[rustfmt::skip]
-        let header: &[u8] = match is_ipv4 {
-            true => &[0x45, class, 0, 20 + length, high, low, 0x40, 0, hop_limit, protocol, 0, 0],
-            false => &[0x60 | class >> 4, class << 4, high, low, 0, length, protocol, hop_limit],
-        };
+        let header: &[u8] = if is_ipv4 { &[0x45, class, 0, 20 + length, high, low, 0x40, 0, hop_limit, protocol, 0, 0] } else { &[0x60 | class >> 4, class << 4, high, low, 0, length, protocol, hop_limit] };
         [header, &addresses, &transport].concat()
     }
 }

@@ -17,13 +17,12 @@ pub mod delivery_queue;
 pub mod drop_reason;
 pub mod drop_sources;
 pub mod esp;
-pub mod feed;
+pub mod heard_peers;
 pub mod ip;
 pub mod member;
-pub mod node;
 pub mod recent_drops;
 pub mod sad;
-mod shared_map;
+pub mod shared_map;
 pub mod spd;
 
 pub use data_plane::DataPlane;

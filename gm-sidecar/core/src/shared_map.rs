@@ -6,7 +6,7 @@ use std::sync::Arc;
 const SHARDS: usize = 64;
 
 /// Entries, sorted by key.
-type Shard<K, V> = Vec<Arc<(K, V)>>;
+type Shard<K, V> = Vec<(K, V)>;
 
 /// A map that is split into copy-on-write shards by the hash of the key.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -19,7 +19,7 @@ impl<K, V> Default for SharedMap<K, V> {
     }
 }
 
-impl<K: Ord + Hash, V: Eq> SharedMap<K, V> {
+impl<K: Clone + Ord + Hash, V: Clone + Eq> SharedMap<K, V> {
     pub fn get(&self, key: &K) -> Option<&V> {
         find(self.0.get(shard_index(key))?, key)
     }
@@ -29,15 +29,20 @@ impl<K: Ord + Hash, V: Eq> SharedMap<K, V> {
         if self.get(&key) != value.as_ref()
             && let Some(shard) = Arc::make_mut(&mut self.0).get_mut(shard_index(&key))
         {
+            let shard = Arc::make_mut(shard);
             let start = shard.partition_point(|it| it.0 < key);
             let end = shard.partition_point(|it| it.0 <= key);
-            Arc::make_mut(shard).splice(start..end, value.map(|value| Arc::new((key, value))));
+            // Doubling the capacity would waste much, in each member of a node.
+            if start == end && shard.len() == shard.capacity() {
+                shard.reserve_exact(1 + shard.len() / 8);
+            }
+            shard.splice(start..end, value.map(|value| (key, value)));
         }
     }
 
     /// Returns the entries in no particular order.
     pub fn iter(&self) -> impl Iterator<Item = &(K, V)> {
-        self.0.iter().flat_map(|shard| shard.iter().map(Arc::as_ref))
+        self.0.iter().flat_map(|shard| shard.iter())
     }
 
     /// Returns each key whose value differs in `new`, with its old and new value.
@@ -45,7 +50,8 @@ impl<K: Ord + Hash, V: Eq> SharedMap<K, V> {
         let mut changes = Vec::new();
         let shards = self.0.iter().zip(new.0.iter());
         for (old, new) in shards.filter(|(old, new)| !Arc::ptr_eq(old, new)) {
-            let (mut old, mut new) = (old.iter().peekable(), new.iter().peekable());
+            let mut old = old.iter().peekable();
+            let mut new = new.iter().peekable();
             while let Some(key) =
                 old.peek().copied().into_iter().chain(new.peek().copied()).map(|it| &it.0).min()
             {
@@ -82,9 +88,9 @@ mod tests {
         let mut new = old.clone();
         (0..1000).rev().for_each(|key| new.set(key, after(key)));
         let found = old.diff(&new).into_iter();
-        let mut found = Vec::from_iter(found.map(|(key, a, b)| (*key, a.copied(), b.copied())));
+        let mut found: Vec<_> = found.map(|(key, a, b)| (*key, a.copied(), b.copied())).collect();
         found.sort_unstable();
         let expected = (0..1000).map(|key| (key, before(key), after(key)));
-        assert_eq!(found, Vec::from_iter(expected.filter(|(_, a, b)| a != b)));
+        assert_eq!(found, expected.filter(|(_, a, b)| a != b).collect::<Vec<_>>());
     }
 }

@@ -161,9 +161,12 @@ impl AccessList {
             return;
         }
         let between_members = selector.is_between_members();
-        let numbers = |range: AddressRange| match between_members {
-            true => 0..=u128::MAX,
-            false => address_to_u128(range.start())..=address_to_u128(range.end()),
+        let numbers = |range: AddressRange| {
+            if between_members {
+                0..=u128::MAX
+            } else {
+                address_to_u128(range.start())..=address_to_u128(range.end())
+            }
         };
         let all = |ports: &RangeInclusive<u16>| *ports == (0..=u16::MAX);
         let ports = (!all(&selector.source_ports) || !all(&selector.destination_ports))

@@ -18,6 +18,7 @@ use crds::member_config::{InvalidField, MemberConfig};
 use gikev2::exchange::proposal::{IkeProposal, ParseProposalError};
 use gm_core::sad::QueueCount;
 use gm_core::spd::Selector;
+use gm_firewall::layout::Mark;
 use serde::Deserialize;
 use zeroize::Zeroizing;
 
@@ -25,7 +26,6 @@ pub use fallback_rules::FallbackRules;
 pub(crate) use flow_selectors::build_selectors;
 
 use crate::datapath::MulticastReplication;
-use crate::kernel::netfilter::layout::Mark;
 
 /// Validated member configuration.
 #[derive(Clone, Debug)]
@@ -162,7 +162,7 @@ impl Config {
             let receivers = group.multicast_receivers.clone()?;
             Some((group.group_id, receivers))
         });
-        let destinations = BTreeMap::from_iter(copies);
+        let destinations: BTreeMap<_, _> = copies.collect();
         MulticastReplication { accepts_copies: is_pod || !destinations.is_empty(), destinations }
     }
 

@@ -146,7 +146,8 @@ fn load_pre_shared_key(path: &Path) -> Result<Credentials, ConfigError> {
         .map(Zeroizing::new)
         .map_err(|_| ConfigError::new(path, "must hold hexadecimal digits only"))?;
     if bytes.len() < MIN_PSK_LEN {
-        let (found, min_digits) = (bytes.len() * 2, MIN_PSK_LEN * 2);
+        let found = bytes.len() * 2;
+        let min_digits = MIN_PSK_LEN * 2;
         let problem = format!(
             "holds {found} hexadecimal digits; a pre-shared key needs at least {min_digits}"
         );

@@ -34,7 +34,8 @@ pub fn send_fd(to: &UnixStream, tag: u8, fd: BorrowedFd<'_>) -> io::Result<()> {
 
 /// Receives a one-byte tag and the attached file descriptor, if any.
 pub fn receive_fd(from: &UnixStream) -> io::Result<(u8, Option<OwnedFd>)> {
-    let (mut tag, mut cmsg_buffer) = ([0], nix::cmsg_space!(RawFd));
+    let mut tag = [0];
+    let mut cmsg_buffer = nix::cmsg_space!(RawFd);
     let mut parts = [IoSliceMut::new(&mut tag)];
     let flags = MsgFlags::MSG_CMSG_CLOEXEC;
     let message = recvmsg::<()>(from.as_raw_fd(), &mut parts, Some(&mut cmsg_buffer), flags)?;

@@ -5,6 +5,7 @@
 mod connections;
 mod journal;
 mod monitor;
+mod multicast;
 mod pair_keys;
 mod probes;
 mod roster_reader;
@@ -22,16 +23,18 @@ use crds::announcements::AnnouncementStep;
 use crds::feed::{FeedState, Response, SubscriptionSettings};
 use crds::member_config::network_policies::NetworkPolicies;
 use gm_core::drop_reason::DropCounters;
-use gm_core::feed::{Action, Flush, Inherited, MemberFeed, PodInfo};
+use gm_core::heard_peers::HeardPeers;
 use gm_core::member::TrafficPlan;
+use gm_feed::{Action, Flush, Inherited, MemberFeed, PodInfo};
+use gm_firewall::roster_sets::RosterSets;
+use gm_firewall::{Elements, PodRules};
 use runtime::health::Health;
 use runtime::{clock, lock};
 use tokio::sync::{Notify, OwnedMutexGuard};
 
 use crate::config::Config;
 use crate::datapath::{Handle, PeerHandle, TunWriter};
-use crate::kernel::Kernel;
-use crate::kernel::nftables::{Elements, PodRules};
+use crate::kernel::{Kernel, open_connections};
 use crate::{await_or_pending, run_blocking};
 pub use journal::Journal;
 use roster_reader::RosterReader;
@@ -60,12 +63,11 @@ struct State {
     /// What the kernel last got.
     rules: PodRules,
     elements: Elements,
-    key_revision: u64,
-    /// As configured. The kernel gets them without the addresses that have a new owner.
-    network_policies: Option<NetworkPolicies>,
-    /// MTU of the TUN device. Probes have this size, including the IP header.
+    /// MTU of the TUN device. The probes of a migration have this size, including the IP header.
     mtu: usize,
+    has_probe_socket: bool,
     traffic: traffic::Traffic,
+    multicast: multicast::Multicast,
     /// The step that the data path last got, and whether it can send announcements.
     announcements: (Option<AnnouncementStep>, bool),
 }
@@ -77,6 +79,7 @@ struct Running {
     peers: PeerHandle,
     roster: Mutex<RosterReader>,
     drops: Arc<DropCounters>,
+    heard: Arc<HeardPeers>,
 }
 
 impl Feed {
@@ -136,10 +139,7 @@ impl Feed {
     pub(crate) fn set_settings(&self, settings: Option<SubscriptionSettings>) {
         self.update(|state| {
             if let Some(settings) = &settings {
-                state.rules.addresses.clone_from(&settings.addresses);
-                state.rules.denies_outsiders = settings.denies_outsiders;
-                (state.rules.announcements).clone_from(&settings.announcements);
-                state.rules.hosts.own = settings.host.clone().unwrap_or_default();
+                state.rules.set_settings(settings);
             }
             state.feed.set_settings(settings, clock::now());
         });
@@ -158,12 +158,21 @@ impl Feed {
         step.min(Some(applied.step)).filter(|_| can_send)
     }
 
+    /// See [`MemberFeed::set_network_policies`]. Returns whether the kernel's rules change at once.
+    pub(crate) fn set_network_policies(&self, policies: Option<NetworkPolicies>) -> bool {
+        self.update(|state| {
+            state.feed.set_network_policies(policies, clock::now());
+            let desired = state.feed.desired_state();
+            desired.is_some_and(|desired| desired.network_policies != state.rules.network_policies)
+        })
+    }
+
     /// Returns whether the kernel has rules for the pod's NetworkPolicies.
     pub(crate) fn applies_network_policies(&self) -> bool {
         self.running().is_ok_and(|running| {
             let status = running.kernel.status();
             let applied = status.applied.as_ref();
-            applied.is_some_and(|applied| applied.rules.network_policies.is_some())
+            applied.is_some_and(|applied| applied.rules.pod.network_policies.is_some())
         })
     }
 
@@ -194,7 +203,10 @@ impl Feed {
                     self.block(turn, move |feed| feed.reset_connections(&vacated)).await
                 }
                 Action::ForgetFlows(reused) => {
-                    self.block(turn, move |_| pair_keys::forget_flows(&reused)).await?
+                    self.block(turn, move |feed| feed.running()?.forget_flows(&reused)).await?
+                }
+                Action::FindConnections(frontends) => {
+                    self.block(turn, move |feed| feed.find_connections(&frontends)).await
                 }
                 Action::AdoptConnections => self.block(turn, Self::adopt_connections).await,
                 Action::SendKeepalives => self.block(turn, Self::send_keepalives).await,
@@ -231,7 +243,9 @@ impl Feed {
         let mut roster = RosterReader::new(&config.name);
         let inherited = roster.read_protected_addresses().ok().map(|protected| Inherited {
             protected,
-            resets: roster.read_resets().unwrap_or_default(),
+            resets: open_connections::list_on_wire()
+                .and_then(|open| roster.read_resets(open.into_keys()))
+                .unwrap_or_default(),
         });
         self.0.running.get_or_init(|| Running {
             kernel,
@@ -240,16 +254,17 @@ impl Feed {
             peers: data_path.peer_handle(),
             roster: Mutex::new(roster),
             drops: data_path.drop_counters(),
+            heard: data_path.heard_peers(),
         });
         self.update(|state| {
             state.rules.inherited_roster = inherited.is_some();
-            (state.feed).start(FeedState::from(&config.services), inherited, clock::now());
+            state.feed.start(FeedState::from(&config.services), inherited, clock::now());
         });
     }
 
     pub(crate) fn load_configured_services(&self, config: &Config) {
         self.update(|state| {
-            (state.feed).set_configured_services(FeedState::from(&config.services), clock::now())
+            state.feed.set_configured_services(FeedState::from(&config.services), clock::now())
         });
     }
 
@@ -303,7 +318,7 @@ impl State {
             let reason = format!("waiting for the operator's updates for group {id}");
             running.health.block_readiness(ROSTER_READINESS_CHECK, reason);
         }
-        let step = (self.rules.announcements.as_ref()).map(|settings| settings.step);
+        let step = self.rules.announcements.as_ref().map(|settings| settings.step);
         if step != self.announcements.0 {
             let firewall = &running.kernel.desired_rules().firewall;
             let result = running.peers.set_announcement_step(step, firewall);
@@ -314,32 +329,11 @@ impl State {
         }
         // An address loses its former owner's key before the kernel sees the new one.
         running.peers.store(self.feed.keys.table());
-        if std::mem::replace(&mut self.key_revision, self.feed.keys.revision()) != self.key_revision
-            && self.network_policies.is_some()
-        {
-            self.publish_network_policies(&running.kernel);
-        }
-        for (target, _, entry) in self.elements.frontends.diff(&desired.frontends) {
-            if let Some(entry) = entry {
-                self.rules.services.reserve(*target, &entry.slots);
-            }
-        }
+        self.follow_roster_receivers(running);
         for connection in desired.resets.difference(&self.elements.resets) {
             tracing::info!(source = %connection.source, destination = %connection.destination, "resetting a connection that cannot be encrypted");
         }
-        self.rules.step = desired.step;
-        self.rules.has_resets = !desired.resets.is_empty();
-        self.rules.services.networks = desired.service_networks.iter().copied().collect();
-        self.rules.hosts.networks.clone_from(&desired.host_networks);
-        self.rules.hosts.is_stale = desired.is_stale_host;
-        self.elements = Elements {
-            peers: desired.peers.clone(),
-            resets: Arc::clone(&desired.resets),
-            frontends: desired.frontends.clone(),
-            nodes: Arc::clone(&desired.nodes),
-            passed: Arc::clone(&desired.passed),
-            esp_flows: Arc::default(),
-        };
+        self.rules.follow(desired, &mut self.elements);
         running.kernel.set_pod(&self.rules, &self.elements);
     }
 }

@@ -15,13 +15,13 @@ use crds::host::{HostName, MEMBER_NAME};
 use crds::member_config::{FlowEntry, IkeConfig, default_tun_device};
 use crds::pod::CONTROL_SOCKET_FILE;
 use gm_core::member::TrafficPlan;
+use gm_firewall::layout::Mark;
+use gm_firewall::{Firewall, Rules};
 use serde::{Deserialize, Serialize};
 
 use crate::config::{FailureMode, NetworkConfig, build_selectors};
 use crate::control::client;
-use crate::kernel::netfilter::layout::Mark;
 use crate::kernel::network::remove_stale_routing;
-use crate::kernel::nftables::{Firewall, Rules};
 use crate::kernel::{FirewallState, read_firewall_state, remove_kernel_state};
 use crate::pod::operator::OperatorError;
 use crate::pod::{self, OperatorTrust, PodEnvironment, PodError};

@@ -4,10 +4,10 @@ use std::net::IpAddr;
 
 use crds::member_config::HostPreset;
 use gm_core::member::host_presets::allows_routing_protocol;
+use gm_firewall::Rules;
 
 use crate::config::{Config, FailureMode};
 use crate::kernel::network;
-use crate::kernel::nftables::Rules;
 
 /// Warns if the member would not register after a boot, because it blocks the routing protocol
 /// that finds its key servers. Requires a tokio runtime.
@@ -18,7 +18,7 @@ pub async fn check_route_dependency(config: &Config) -> Option<String> {
     {
         return None;
     }
-    let key_servers = Vec::from_iter(config.key_servers().iter().map(|it| it.ip()));
+    let key_servers: Vec<_> = config.key_servers().iter().map(|it| it.ip()).collect();
     let daemon = network::find_routing_daemon(&key_servers, config.network.mark).await?;
     Some(format!(
         "the routes to the key servers come from {daemon}, but BGP, OSPF and RIP are blocked until this member has registered, so it may never register after a boot; add `RoutingProtocols` to `failClosed.presets` in the GroupMember, or to `presets` if you write gm.yaml by hand"
@@ -27,7 +27,8 @@ pub async fn check_route_dependency(config: &Config) -> Option<String> {
 
 /// Warns if the member has its groups' rules, and none of them can match a packet of this host.
 pub(crate) fn check_coverage(rules: &Rules) -> Option<String> {
-    let (plan, uplinks) = (&rules.plan, &rules.firewall.uplinks);
+    let plan = &rules.plan;
+    let uplinks = &rules.firewall.uplinks;
     let own = uplinks.subnets.iter().map(|it| it.addr());
     let own: Vec<IpAddr> = own.chain(uplinks.lan_addresses.iter().copied()).collect();
     let is_covered = plan.protected_selectors().any(|rule| {

@@ -174,7 +174,8 @@ impl IkeSockets {
         let sender = self.sender.clone();
         tokio::spawn(async move {
             while let Some(datagram) = datagrams.recv().await {
-                let (local, remote) = (datagram.destination, datagram.source);
+                let local = datagram.destination;
+                let remote = datagram.source;
                 let received = ReceivedDatagram {
                     local,
                     remote,

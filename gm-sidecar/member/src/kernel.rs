@@ -10,12 +10,13 @@ pub mod client_tags;
 mod conntrack;
 mod cut_off;
 mod events;
+mod flow_addresses;
 pub mod host_exemption;
 pub mod netfilter;
 pub(crate) mod netlink;
 pub mod network;
-pub mod nftables;
 pub mod open_connections;
+mod paused_connections;
 mod plan;
 mod reconciler;
 mod statistics;
@@ -25,15 +26,16 @@ mod writer;
 
 use std::sync::Arc;
 
+use gm_firewall::layout::TableId;
+use gm_firewall::nft::Table;
+use gm_firewall::rules::firewall::INBOUND_ONLY_CHAIN;
+use gm_firewall::{Elements, Firewall, PodRules, Rules, Ruleset};
 use runtime::health::Health;
 use tokio::sync::{mpsc, oneshot, watch};
 
 use crate::kernel::netfilter::has_table;
-use crate::kernel::netfilter::layout::TableId;
-use crate::kernel::netfilter::nft::{FirewallError, replace_table, run_nft_list};
+use crate::kernel::netfilter::nft::{FirewallError, replace_table, replace_tables, run_nft_list};
 use crate::kernel::network::{NetworkError, RoutingIdsInUse};
-use crate::kernel::nftables::firewall::INBOUND_ONLY_CHAIN;
-use crate::kernel::nftables::{Elements, Firewall, PodRules, Rules, Ruleset};
 pub use cleanup::remove_kernel_state;
 use crds::member_config::NetworkConfig;
 pub(crate) use statistics::Statistics;
@@ -44,6 +46,7 @@ pub struct Kernel {
     /// The desired state, and its generation, which each change increments.
     desired: watch::Sender<(u64, Ruleset)>,
     status: watch::Sender<Status>,
+    pub(crate) flow_addresses: Arc<flow_addresses::FlowAddresses>,
 }
 
 /// The result of the reconciler's last pass.
@@ -77,9 +80,13 @@ pub(crate) struct ReconcilerOptions {
     pub(crate) inherited: Option<RoutingIdsInUse>,
     pub(crate) health: Health,
     pub(crate) redirect: Redirect,
+    /// The firewall that this process has installed, if the pod has never run.
+    pub(crate) closed_firewall: Option<Table>,
+    /// Whether the kernel is known to support the redirect.
+    pub(crate) has_redirect_features: bool,
 }
 
-/// How far the interface may stand in for the TUN device. See [`crate::kernel::nftables::redirect`].
+/// How far the interface may stand in for the TUN device. See [`gm_firewall::rules::redirect`].
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Redirect {
     Off,
@@ -102,7 +109,11 @@ pub(crate) struct ReconcilerHandle {
 impl Kernel {
     /// Creates the desired state. Nothing is written before [`Self::start`].
     pub(crate) fn new(initial: Ruleset) -> Self {
-        Self { desired: watch::Sender::new((1, initial)), status: watch::Sender::default() }
+        Self {
+            desired: watch::Sender::new((1, initial)),
+            status: watch::Sender::default(),
+            flow_addresses: Arc::default(),
+        }
     }
 
     /// Starts the reconciler in this thread's network namespace, with this thread's capabilities.
@@ -122,6 +133,11 @@ impl Kernel {
         let thread = std::thread::Builder::new().name("getvpn-kernel".to_owned());
         thread.spawn(run).map_err(KernelError::Thread)?;
         Ok(ReconcilerHandle { requests, result })
+    }
+
+    /// Returns `false` only if the pod surely has no flow with a selected address. Blocks.
+    pub(crate) fn may_have_flow(&self, is_selected: impl Fn(&std::net::IpAddr) -> bool) -> bool {
+        self.flow_addresses.may_include(&self.desired_rules().firewall.member, is_selected)
     }
 
     pub(crate) fn desired_rules(&self) -> Arc<Rules> {
@@ -218,7 +234,19 @@ impl ReconcilerHandle {
 
 /// Installs one table without elements, to protect a member until its reconciler starts.
 pub(crate) fn install_table(rules: &Rules, table: TableId) -> Result<(), FirewallError> {
-    replace_table(&table.name(&rules.firewall.member), &rules.render(table))
+    replace_table(&table.name(&rules.firewall.member), &rules.build(table))
+}
+
+/// Installs the firewall and, if the kernel can filter packet sockets, the table that does.
+pub(crate) fn install_firewall(rules: &Rules) -> Result<(), FirewallError> {
+    if rules.has(TableId::InterfaceFrames) {
+        let tables = [TableId::Firewall, TableId::InterfaceFrames]
+            .map(|table| (table.name(&rules.firewall.member), rules.build(table)));
+        if replace_tables(tables.iter().map(|(name, table)| (name, table))).is_ok() {
+            return Ok(());
+        }
+    }
+    install_table(rules, TableId::Firewall)
 }
 
 /// What the firewall in the kernel does, whichever process installed it.

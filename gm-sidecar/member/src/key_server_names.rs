@@ -58,5 +58,5 @@ async fn resolve_dns_name(name: &str) -> std::io::Result<Vec<SocketAddr>> {
     let addresses = tokio::time::timeout(LOOKUP_TIMEOUT, tokio::net::lookup_host(name)).await??;
     let unicast = addresses.filter(|it| !it.ip().is_unspecified() && !it.ip().is_multicast());
     // Sort the addresses, because name servers rotate them.
-    Ok(BTreeSet::from_iter(unicast).into_iter().take(MAX_ADDRESSES_PER_NAME).collect())
+    Ok(unicast.collect::<BTreeSet<_>>().into_iter().take(MAX_ADDRESSES_PER_NAME).collect())
 }

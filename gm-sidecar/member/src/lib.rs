@@ -70,10 +70,7 @@ async fn await_or_pending<T>(future: Option<impl Future<Output = T>>) -> T {
 /// Returns the mode for a private file, given the owner's permissions. A member on a node shares
 /// its files with the group root, as which an older release reads them after a rollback.
 fn private_mode(owner: u32) -> u32 {
-    match agent_channel::is_attached() {
-        true => owner | owner >> 3,
-        false => owner,
-    }
+    if agent_channel::is_attached() { owner | owner >> 3 } else { owner }
 }
 
 /// Creates a private directory and its missing parents.

@@ -116,11 +116,10 @@ fn encode_packet_metrics(scrape: &mut ScrapeEncoder<'_>, report: &Report) -> fmt
     // Export every drop reason, even if its count is zero. Otherwise the series would start at the
     // first drop, and `rate()` would miss that drop.
     let reasons = DropReason::ALL.iter().map(|reason| reason.label());
-    let drops =
-        reasons.chain(crate::kernel::nftables::drops::NETWORK_POLICY_REASONS).map(|reason| {
-            let count = report.drops.get(reason).copied().unwrap_or(0);
-            (vec![("reason", reason.to_owned())], count_to_f64(count))
-        });
+    let drops = reasons.chain(gm_firewall::NETWORK_POLICY_REASONS).map(|reason| {
+        let count = report.drops.get(reason).copied().unwrap_or(0);
+        (vec![("reason", reason.to_owned())], count_to_f64(count))
+    });
     scrape.encode_counter("drops", "Packets dropped by the data path", drops.collect())?;
     scrape.encode_gauge(
         "replay_windows",

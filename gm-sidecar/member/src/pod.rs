@@ -20,7 +20,6 @@ pub mod release;
 mod state;
 mod trust;
 
-use std::collections::BTreeSet;
 use std::net::{IpAddr, SocketAddr};
 use std::os::unix::net::UnixStream;
 use std::path::{Path, PathBuf};
@@ -31,18 +30,18 @@ use crds::feed::MigrationStep;
 use crds::member_config::{check_interface, default_tun_device};
 use crds::node_member::PodName;
 use crds::pod as pod_layout;
-use gm_core::feed::PodInfo;
 use gm_core::member::TrafficPlan;
+use gm_feed::PodInfo;
+use gm_firewall::layout::{Mark, TableId};
+use gm_firewall::{Firewall, Rules};
 use runtime::shutdown::{Shutdown, ShutdownTrigger};
 
 use crate::await_or_pending;
 use crate::config::{FailureMode, NetworkConfig};
 use crate::control::client;
 use crate::feed::Feed;
-use crate::kernel::netfilter::layout::{Mark, TableId};
 use crate::kernel::netfilter::nft::{FirewallError, remove_table};
 use crate::kernel::network::remove_stale_routing;
-use crate::kernel::nftables::{Firewall, Rules};
 use crate::kernel::{FirewallState, install_table, read_firewall_state};
 use crate::metrics::LatestReport;
 use crate::runner::{self, Handover, RunError, RunOptions, RunnerInputs};
@@ -57,6 +56,8 @@ pub const POD_WAS_RUNNING_ENV_VAR: &str = "GETVPN_POD_WAS_RUNNING";
 pub const POD_JOINS_INBOUND_ONLY_ENV_VAR: &str = "GETVPN_POD_JOINS_INBOUND_ONLY";
 /// Environment variable through which the node agent sets [`NodeModePod::limitations`], as JSON.
 pub const NODE_LIMITATIONS_ENV_VAR: &str = "GETVPN_NODE_LIMITATIONS";
+/// Environment variable through which the node agent sets [`NodeModePod::has_redirect_features`].
+pub const NODE_HAS_REDIRECT_ENV_VAR: &str = "GETVPN_NODE_HAS_REDIRECT";
 
 /// How long a running pod may keep using plaintext after joining a group. This gives the member
 /// time to obtain keys without dropping requests.
@@ -94,6 +95,8 @@ pub struct NodeModePod {
     pub pod: PodName,
     pub addresses: Vec<IpAddr>,
     pub limitations: Vec<NodeLimitation>,
+    /// See [`RunOptions::has_redirect_features`].
+    pub has_redirect_features: bool,
 }
 
 /// Error running a member for a pod.
@@ -144,16 +147,19 @@ impl PodEnvironment {
                 return Err(PodError::Environment(pod_layout::FAILURE_MODE, problem));
             }
         };
-        let (name, namespace) =
-            (required(pod_layout::POD_NAME)?, required(pod_layout::POD_NAMESPACE)?);
+        let name = required(pod_layout::POD_NAME)?;
+        let namespace = required(pod_layout::POD_NAMESPACE)?;
         let on_node = optional(pod_layout::POD_UID).map(|uid| NodeModePod {
             pod: PodName { namespace: namespace.clone(), name: name.clone(), uid },
-            addresses: (optional(pod_layout::POD_ADDRESSES).unwrap_or_default().split(','))
+            addresses: optional(pod_layout::POD_ADDRESSES)
+                .unwrap_or_default()
+                .split(',')
                 .filter_map(|address| address.parse().ok())
                 .collect(),
             limitations: optional(NODE_LIMITATIONS_ENV_VAR)
                 .and_then(|json| serde_json::from_str(&json).ok())
                 .unwrap_or_default(),
+            has_redirect_features: optional(NODE_HAS_REDIRECT_ENV_VAR).is_some(),
         });
         Ok(Self {
             name,
@@ -202,11 +208,14 @@ impl PodEnvironment {
 pub async fn install_initial_firewall(pod_env: &PodEnvironment) -> Result<Rules, PodError> {
     // A member on a node reaches the operator through its agent.
     let endpoint =
-        (pod_env.on_node.is_none()).then(|| read_endpoint(&pod_env.enrolment_dir)).transpose();
+        pod_env.on_node.is_none().then(|| read_endpoint(&pod_env.enrolment_dir)).transpose();
     let firewall = Firewall {
         operator: endpoint.as_ref().ok().copied().flatten(),
         is_pod: true,
-        restrict_mark_to_ports: pod_env.on_node.as_ref().map(|_| BTreeSet::new()),
+        restrict_mark_to_ports: pod_env
+            .on_node
+            .as_ref()
+            .map(|_| [pod_layout::STANDARD_IKE_PORT].into()),
         ..Firewall::new(
             pod_layout::MEMBER_NAME,
             &pod_env.interfaces,
@@ -235,6 +244,9 @@ pub async fn install_initial_firewall(pod_env: &PodEnvironment) -> Result<Rules,
         // The previous process's rules have the presets, which let the kubelet's probes pass.
         if !(is_restart && found == Some(FirewallState::Active)) {
             runner::check_interfaces_and_install_firewall(&mut rules).await?;
+        } else if rules.has(TableId::InterfaceFrames) {
+            // The reconciler reports a kernel that cannot filter packet sockets.
+            let _ = install_table(&rules, TableId::InterfaceFrames);
         }
         if is_inbound_only && pod_env.on_node.is_some() {
             // The node has current endpoints, even if this process never gets any.
@@ -244,10 +256,6 @@ pub async fn install_initial_firewall(pod_env: &PodEnvironment) -> Result<Rules,
         // drop the operator's responses.
         let removed = remove_stale_routing(&NetworkConfig::default()).await;
         removed.map_err(RunError::from)?;
-        if rules.has(TableId::InterfaceFrames) {
-            // The reconciler reports a kernel that cannot filter packet sockets.
-            let _ = install_table(&rules, TableId::InterfaceFrames);
-        }
     }
     endpoint?;
     Ok(rules)
@@ -273,6 +281,9 @@ pub async fn run(
     let has_grace_period =
         pod_env.failure_mode == FailureMode::FailClosed && !rules.plan.closed && !is_inbound_only;
     let saved = SavedEnrolment::load(&pod_env.state_dir);
+    let is_new_pod = rules.plan.closed
+        && saved.is_none()
+        && !(pod_env.is_host || pod_env.was_running || pod_env.has_predecessor());
     let feed = Feed::new(
         PodInfo {
             has_started: saved.is_some(),
@@ -324,9 +335,13 @@ pub async fn run(
         },
         None => RunOptions::default(),
     };
+    options.is_new_pod = is_new_pod;
+    options.has_redirect_features =
+        pod_env.on_node.as_ref().is_some_and(|pod| pod.has_redirect_features);
     options.open_until = open_until.or_else(|| is_inbound_only.then(runtime::clock::now));
     let (sender, updates) = tokio::sync::mpsc::channel(1);
-    let (stop, host_config) = (trigger.clone(), pod_env.is_host.then(|| first.config.clone()));
+    let stop = trigger.clone();
+    let host_config = pod_env.is_host.then(|| first.config.clone());
     tasks.spawn(async move {
         enrolment.watch_config(host_config, sender).await;
         stop.request_shutdown();

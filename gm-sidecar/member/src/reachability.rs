@@ -12,11 +12,11 @@ use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr, UdpSocket};
 use std::time::{Duration, Instant};
 
 use clap::ValueEnum;
+use gm_firewall::layout::Mark;
 use nix::net::if_::if_nametoindex;
 use serde::Serialize;
 use socket2::{Domain, Protocol, SockFilter, Socket, Type};
 
-use crate::kernel::netfilter::layout::Mark;
 use crate::kernel::netfilter::nft::FirewallError;
 use plaintext_counter::PlaintextCounter;
 

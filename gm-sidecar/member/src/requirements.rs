@@ -1,22 +1,25 @@
 //! Tries the kernel features and the rules that a member needs, without changing anything.
 
 use std::io;
+use std::sync::LazyLock;
 
 use crds::enrolment::NodeLimitation;
 use crds::policy::MEMBERS;
 use crds::services::ServiceProtocol;
-use gm_core::feed::ServiceFrontend;
 use gm_core::ip::Family;
 use gm_core::member::traffic_plan::{FlowAction, KernelPolicyEntry, RuleOrigin, TrafficPlan};
 use gm_core::spd::{AddressRange, Selector};
+use gm_feed::ServiceFrontend;
+use gm_firewall::layout::{Mark, TableId};
+use gm_firewall::nft::{Script, TableFamily};
+use gm_firewall::rules::redirect;
+use gm_firewall::{Firewall, Rules};
 use ipnet::IpNet;
 use nix::sched::{CloneFlags, unshare};
 
 use crate::descriptors::{TUN_DEVICE_PATH, open_tun_device};
-use crate::kernel::netfilter::layout::{Mark, TableFamily, TableId};
 use crate::kernel::netfilter::nft::{FirewallError, check_nft_script, read_nft_version};
 use crate::kernel::netfilter::{self, conntrack};
-use crate::kernel::nftables::{Firewall, Rules};
 use crate::kernel::open_connections::TcpSockets;
 
 /// Kernel options, each with a rule that needs it.
@@ -56,11 +59,23 @@ pub enum Missing {
 /// Returns an error if a member cannot run here, and otherwise what it must do without.
 pub fn try_features(role: Role) -> Result<Vec<NodeLimitation>, Missing> {
     open_tun_device().map_err(Missing::TunDevice)?;
+    in_empty_namespace(|| try_rules(role).map(|()| list_limitations(role)))
+}
+
+/// Returns whether the kernel supports [`redirect`]. The check runs once in a process.
+pub fn has_redirect_features() -> bool {
+    static RESULT: LazyLock<bool> = LazyLock::new(|| {
+        in_empty_namespace(|| check_nft_script(&redirect::build_feature_check("lo", "lo")).is_ok())
+    });
+    *RESULT
+}
+
+/// Even a check enables conntrack for a moment, so it prefers an empty network namespace.
+fn in_empty_namespace<T: Send>(check: impl FnOnce() -> T + Send) -> T {
     std::thread::scope(|scope| {
         let trial = scope.spawn(|| {
-            // Even a check enables conntrack for a moment, so prefer an empty network namespace.
             let _ = unshare(CloneFlags::CLONE_NEWNET);
-            try_rules(role).map(|()| list_limitations(role))
+            check()
         });
         trial.join().unwrap_or_else(|panic| std::panic::resume_unwind(panic))
     })
@@ -68,54 +83,56 @@ pub fn try_features(role: Role) -> Result<Vec<NodeLimitation>, Missing> {
 
 fn try_rules(role: Role) -> Result<(), Missing> {
     let version = read_nft_version()?;
-    let script = render(&build_sample(role), TableFamily::Inet);
+    let script = build_script(&build_sample(role), TableFamily::Inet);
     let source = match check_nft_script(&script) {
         Err(source @ (FirewallError::Rejected(_) | FirewallError::Crashed(_))) => source,
         result => return Ok(result?),
     };
     let lacks = |rule: &str| {
         let chain = format!("chain trial {{ type nat hook output priority 0; {rule}\n}}");
-        check_nft_script(&format!("table inet getvpn_trial {{\n{chain}\n}}\n")).is_err()
+        check_nft_script(&format!("table inet getvpn_trial {{\n{chain}\n}}\n").as_str().into())
+            .is_err()
     };
-    if netfilter::connect().is_err() || check_nft_script("table inet getvpn_trial\n").is_err() {
+    if netfilter::connect().is_err()
+        || check_nft_script(&"table inet getvpn_trial\n".into()).is_err()
+    {
         return Err(Missing::KernelOptions("CONFIG_NF_TABLES_INET".to_owned()));
     }
-    let options = match lacks("") {
-        true => vec!["CONFIG_NFT_NAT"],
-        false => (EXPRESSIONS.iter())
-            .filter(|(_, rule)| lacks(rule))
-            .map(|(option, _)| *option)
-            .collect(),
+    let options = if lacks("") {
+        vec!["CONFIG_NFT_NAT"]
+    } else {
+        EXPRESSIONS.iter().filter(|(_, rule)| lacks(rule)).map(|(option, _)| *option).collect()
     };
-    Err(match options.is_empty() {
-        true => Missing::Rules { version, source },
-        false => Missing::KernelOptions(options.join(" and ")),
+    Err(if options.is_empty() {
+        Missing::Rules { version, source }
+    } else {
+        Missing::KernelOptions(options.join(" and "))
     })
 }
 
 fn list_limitations(role: Role) -> Vec<NodeLimitation> {
     let mut found = Vec::new();
-    let filters = || render(&build_sample(role), TableFamily::Netdev);
+    let filters = || build_script(&build_sample(role), TableFamily::Netdev);
     if role == Role::Pod && check_nft_script(&filters()).is_err() {
         found.push(NodeLimitation::NoEgressHook);
     }
     if role != Role::Standalone
-        && (TcpSockets::list().is_err() || conntrack::for_each(drop).is_err())
+        && (TcpSockets::dump().is_err() || conntrack::for_each(drop).is_err())
     {
         found.push(NodeLimitation::NoConnectionListing);
     }
     found
 }
 
-fn render(rules: &Rules, family: TableFamily) -> String {
-    let tables = TableId::ALL.into_iter();
-    // The TUN device does not exist yet.
-    let tables = tables.filter(|table| table.family() == family && *table != TableId::TunFrames);
-    let declare = |table: TableId| {
-        let name = table.name(&rules.firewall.member);
-        format!("table {name} {{\n{}}}\n", rules.render(table))
-    };
-    tables.filter(|table| rules.has(*table)).map(declare).collect()
+fn build_script(rules: &Rules, family: TableFamily) -> Script {
+    let mut script = Script::default();
+    for table in TableId::ALL {
+        // The TUN device does not exist yet.
+        if table.family() == family && table != TableId::TunFrames && rules.has(table) {
+            script.create_table(&table.name(&rules.firewall.member), &rules.build(table));
+        }
+    }
+    script
 }
 
 /// Returns the rules of a member in `role` that encrypts, exempts a port and, if it has a feed,

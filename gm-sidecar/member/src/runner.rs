@@ -14,11 +14,13 @@ mod start;
 
 use std::net::SocketAddr;
 use std::os::unix::net::UnixStream;
+use std::sync::Weak;
 use std::time::{Duration, Instant};
 
 use gm_core::data_plane::Direction;
-use gm_core::feed::MemberFeed;
 use gm_core::member::{GroupMember, GroupSettings, Membership, TrafficPlan};
+use gm_feed::MemberFeed;
+use gm_firewall::Rules;
 use runtime::health::Health;
 use runtime::shutdown::Shutdown;
 use runtime::{clock, entropy};
@@ -70,6 +72,10 @@ pub struct RunOptions {
     /// Time until which a member without keys lets plaintext pass. It continues to do so while its
     /// pod is at `InboundOnly`.
     pub open_until: Option<Instant>,
+    /// Whether the pod has never run, and this process has closed its firewall.
+    pub is_new_pod: bool,
+    /// Whether the node agent has found that the kernel supports the redirect.
+    pub has_redirect_features: bool,
     /// Additional HTTP routes for the metrics server.
     pub extra_routes: axum::Router,
     /// The TUN device, sockets and routing state of the member process that this one replaces. That
@@ -124,6 +130,8 @@ struct Runner {
     enforce_at: Option<Instant>,
     /// See [`RunOptions::open_until`].
     open_until: Option<Instant>,
+    /// The rules at the time when free memory was last returned.
+    settled_rules: Weak<Rules>,
     health: Health,
     latest: LatestReport,
     started: Instant,
@@ -298,7 +306,8 @@ impl Runner {
     }
 
     fn build_traffic_plan(&self) -> TrafficPlan {
-        let (mut plan, rules) = (self.member.build_traffic_plan(), self.kernel.desired_rules());
+        let mut plan = self.member.build_traffic_plan();
+        let rules = self.kernel.desired_rules();
         plan.add_presets(&self.config.presets, &rules.firewall.uplinks.subnets);
         plan
     }
@@ -322,7 +331,8 @@ impl Runner {
     ///
     /// This waits for the kernel, because the acknowledgement of a rekey confirms its policy.
     async fn apply_policy_and_keys(&mut self) {
-        let (plan, rekey_groups) = (self.prepare_policy(), self.join_rekey_groups());
+        let plan = self.prepare_policy();
+        let rekey_groups = self.join_rekey_groups();
         // The data path must be able to encrypt a flow for as long as routes lead it there.
         let loosens = self.kernel.desired_rules().plan.may_downgrade_to_plaintext(&plan);
         self.drain_ticks = if loosens && !plan.closed { TUN_DRAIN_TICKS } else { 0 };
@@ -356,12 +366,13 @@ impl Runner {
 
     /// Publishes which links have keys, and lets a new member wait briefly for the others.
     fn update_links(&self) {
-        let links = (self.member.memberships().iter()).filter(|group| group.is_link());
+        let links = self.member.memberships().iter().filter(|group| group.is_link());
         let (usable, pending): (Vec<_>, Vec<_>) = links.partition(|link| link.can_encrypt());
-        (self.feed).set_links_with_keys(usable.iter().map(|link| link.group_id()).collect());
-        match pending.is_empty() || clock::now() >= self.started + LINK_REGISTRATION_TIMEOUT {
-            true => self.health.unblock_readiness("links"),
-            false => (self.health).block_readiness("links", "waiting for the keys of a link"),
+        self.feed.set_links_with_keys(usable.iter().map(|link| link.group_id()).collect());
+        if pending.is_empty() || clock::now() >= self.started + LINK_REGISTRATION_TIMEOUT {
+            self.health.unblock_readiness("links")
+        } else {
+            self.health.block_readiness("links", "waiting for the keys of a link")
         }
     }
 

@@ -84,9 +84,10 @@ pub(super) fn run_preflight_checks(config: &Config) -> Vec<String> {
 }
 
 pub(super) fn require_net_admin() -> Result<(), String> {
-    match privileges::has_net_admin() {
-        true => Ok(()),
-        false => Err("the capability CAP_NET_ADMIN is missing; run as root".to_owned()),
+    if privileges::has_net_admin() {
+        Ok(())
+    } else {
+        Err("the capability CAP_NET_ADMIN is missing; run as root".to_owned())
     }
 }
 

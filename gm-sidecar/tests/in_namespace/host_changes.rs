@@ -67,7 +67,8 @@ fn first_start_without_nft_fails_closed_with_routes() {
 fn idle_member_does_not_run_nft() {
     let (namespace, member) = set_up("gvt-idle");
     let directory = tempfile::tempdir().expect("temporary directory");
-    let (program, calls) = (directory.path().join("nft"), directory.path().join("calls"));
+    let program = directory.path().join("nft");
+    let calls = directory.path().join("calls");
     let script = format!("#!/bin/sh\necho >> {}\nexec /usr/sbin/nft \"$@\"\n", calls.display());
     std::fs::write(&program, script).expect("temporary file");
     std::fs::set_permissions(&program, PermissionsExt::from_mode(0o755)).expect("our file");

@@ -24,7 +24,8 @@ impl Namespace {
     pub(crate) fn new(name: &str) -> Self {
         let namespace = Self { name: name.to_owned(), neighbour: format!("{name}-n") };
         namespace.delete();
-        let (own, other) = (namespace.name.as_str(), namespace.neighbour.as_str());
+        let own = namespace.name.as_str();
+        let other = namespace.neighbour.as_str();
         ip(&["netns", "add", own]);
         ip(&["netns", "add", other]);
         let veth = ["link", "add", "eth0", "netns", own, "type", "veth", "peer", "name", "eth0"];
@@ -141,7 +142,8 @@ impl Trace {
         let text = std::fs::read_to_string(self.file.path()).expect("temporary file");
         // Ignore the last line, which may be incomplete.
         let (text, _) = text.rsplit_once('\n')?;
-        let (sent, chain_marker) = (format!("udp dport {port} "), format!(" {chain} rule "));
+        let sent = format!("udp dport {port} ");
+        let chain_marker = format!(" {chain} rule ");
         let mut packets = text.lines().filter(|line| line.contains(&sent));
         // A packet's trace may be incomplete, so try each matching packet.
         packets.find_map(|packet| {

@@ -124,7 +124,11 @@ pub enum AuditEvent {
     PlanFailed { group: String, error: crate::error::PlanError },
     /// A group needs a signing key. The caller must generate the key and pass it to
     /// [`KeyServer::handle_generated_signing_key`](crate::server::KeyServer::handle_generated_signing_key).
-    SigningKeyNeeded { group_id: u32, group: String, algorithm: crds::policy::SignatureAlgorithm },
+    SigningKeyNeeded {
+        group_id: u32,
+        group: String,
+        algorithm: crds_base::policy::SignatureAlgorithm,
+    },
 }
 
 /// The reason for rejecting a registration.

@@ -180,7 +180,8 @@ mod tests {
                 let expected =
                     if majorities.all(|it| it & witnesses != 0) { KeepKeys } else { ReplaceKeys };
                 assert_eq!(
-                    election.verdict(&candidate(witnesses & 1 == 1, &[&Vec::from_iter(0..size)])),
+                    election
+                        .verdict(&candidate(witnesses & 1 == 1, &[&(0..size).collect::<Vec<_>>()])),
                     Some(expected)
                 );
             }
@@ -210,7 +211,8 @@ mod tests {
 
     #[test]
     fn refusals_and_votes_of_other_terms_do_not_count() {
-        let (mut election, candidate) = (Election::default(), candidate(true, &[&[0, 1, 2]]));
+        let mut election = Election::default();
+        let candidate = candidate(true, &[&[0, 1, 2]]);
         election.record_vote(4, 1, WITNESS);
         assert_eq!(election.verdict(&candidate), None);
         election.record_vote(5, 2, Vote { granted: false, ..WITNESS });
@@ -222,7 +224,8 @@ mod tests {
 
     #[test]
     fn a_leader_that_regains_its_quorum_decides_only_when_a_majority_follows_it() {
-        let (mut election, leader) = (Election::default(), candidate(true, &[&[0, 1, 2]]));
+        let mut election = Election::default();
+        let leader = candidate(true, &[&[0, 1, 2]]);
         assert_eq!(election.confirmation(&leader), None);
         for (granted, is_witness, expected) in
             [(false, true, None), (true, false, Some(ReplaceKeys)), (true, true, Some(KeepKeys))]
@@ -236,8 +239,8 @@ mod tests {
 
     #[test]
     fn a_membership_change_needs_witnesses_in_both_sets() {
-        let (mut election, candidate) =
-            (Election::default(), candidate(true, &[&[0, 1, 2], &[0, 3, 4]]));
+        let mut election = Election::default();
+        let candidate = candidate(true, &[&[0, 1, 2], &[0, 3, 4]]);
         election.record_vote(5, 1, WITNESS);
         assert_eq!(election.verdict(&candidate), None);
         election.record_vote(5, 3, WITNESS);

@@ -1,7 +1,9 @@
 //! Converts a group's policy and keys to GDOI payloads (RFC 6407). GDOI members receive the same
 //! traffic keys as G-IKEv2 members.
 
-use crds::policy::{self, EspEncryption, GdoiPolicy, GdoiSignatureEncoding, GdoiSignatureHash};
+use crds_base::policy::{
+    self, EspEncryption, GdoiPolicy, GdoiSignatureEncoding, GdoiSignatureHash,
+};
 use gdoi::crypto::{AesKeyLength, DigestEncoding, HashAlgorithm, SignatureFormat, SigningKey};
 use gdoi::push::Kek;
 use gdoi::wire::{
@@ -171,7 +173,8 @@ impl GdoiPayloads {
 /// Builds the policy and keys, without Sender-IDs, for a GDOI member that registers at `time`.
 /// Returns `None` if the group has no KEK yet, or the keys of an SA have expired.
 pub fn build_registration_payloads(group: &Group, time: LogTime) -> Option<GdoiPayloads> {
-    let (sa, signing_key) = (group.rekey_sa.as_ref()?, group.signing_key.as_ref()?);
+    let sa = group.rekey_sa.as_ref()?;
+    let signing_key = group.signing_key.as_ref()?;
     if !group_policy::has_key_for_every_sa(&group.associations, time) {
         return None;
     }

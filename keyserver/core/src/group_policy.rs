@@ -2,7 +2,7 @@
 
 use std::net::IpAddr;
 
-use crds::policy::{self, AntiReplay, GroupPolicy, RekeyTransport};
+use crds_base::policy::{self, AntiReplay, GroupPolicy, RekeyTransport};
 use gikev2::wire::{AddressRange, PortRange};
 use gikev2::wire::{
     DataSaPolicy, Direction, Encapsulation, EncryptionId, GroupSecurityAssociation,
@@ -205,7 +205,7 @@ fn saturate_to_u32(milliseconds: u64) -> u32 {
 mod tests {
     use super::*;
     use crate::keying_material::REKEY_KEYING_MATERIAL_LEN;
-    use crds::policy::EspEncryption;
+    use crds_base::policy::EspEncryption;
     use gikev2::crypto::aead::AeadAlgorithm;
 
     #[test]

@@ -3,7 +3,7 @@
 use std::cmp::Ordering;
 use std::fmt;
 
-use crds::identity::IdentityKind;
+use crds_base::identity::IdentityKind;
 use gikev2::crypto::PeerCertificate;
 use gikev2::wire::{IdType, Identification};
 use serde::{Deserialize, Serialize};

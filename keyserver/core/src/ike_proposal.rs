@@ -1,6 +1,6 @@
 //! Converts the IKE proposals of a group policy to `gikev2` types.
 
-use crds::policy::{self, IkeEncryption, IkeKeyExchange, IkePrf};
+use crds_base::policy::{self, IkeEncryption, IkeKeyExchange, IkePrf};
 use gikev2::crypto::prf::Prf;
 use gikev2::exchange::proposal::{IkeProposal, KeyExchangeChoice};
 
@@ -24,7 +24,7 @@ pub(crate) fn convert_ike_proposal(proposal: policy::IkeProposal) -> IkeProposal
 
 #[cfg(test)]
 mod tests {
-    use crds::policy::RegistrationPolicy;
+    use crds_base::policy::RegistrationPolicy;
 
     use super::*;
 

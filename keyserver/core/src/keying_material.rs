@@ -6,7 +6,7 @@
 //! Each GDOI KEK is generated independently. An excluded member therefore cannot derive it from the
 //! G-IKEv2 keys.
 
-use crds::policy::GroupPolicy;
+use crds_base::policy::GroupPolicy;
 use gikev2::crypto::aead::AeadAlgorithm;
 use gikev2::keys::group::RekeySaKeys;
 use gikev2::{Entropy, Secret};

@@ -4,8 +4,8 @@
 use std::collections::BTreeSet;
 use std::net::IpAddr;
 
-use crds::identity::{IdentityKind, IdentityPattern};
-use crds::policy::{
+use crds_base::identity::{IdentityKind, IdentityPattern};
+use crds_base::policy::{
     AntiReplay, Encapsulation, EspEncryption, GroupPolicy, RekeyTransport, SignatureAlgorithm,
 };
 use gikev2::crypto::PeerCertificate;

@@ -221,7 +221,7 @@ impl KeyServer {
         let certificates = self.certificate_expiries.next_check(now, &self.clock);
         [
             self.responder.poll_timeout(),
-            (self.gdoi.as_ref()).and_then(|gdoi| gdoi.responder.poll_timeout()),
+            self.gdoi.as_ref().and_then(|gdoi| gdoi.responder.poll_timeout()),
             self.proposals.poll_timeout().map(|due| (due, "proposal")),
             self.registrations.poll_timeout().map(|due| (due, "registration")),
             self.timers.next_deadline(now).filter(|_| is_primary).map(|due| (due, "rekey")),

@@ -18,7 +18,7 @@ pub mod traffic_key;
 
 use std::collections::BTreeMap;
 
-use crds::policy::{GdoiPolicy, GroupPolicy};
+use crds_base::policy::{GdoiPolicy, GroupPolicy};
 use serde::{Deserialize, Serialize};
 
 use self::group::{CommandContext, Group};

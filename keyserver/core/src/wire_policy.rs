@@ -3,7 +3,7 @@
 
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 
-use crds::policy::{
+use crds_base::policy::{
     Action, EspEncryption, GroupPolicy, RekeyPolicy, RekeyTransport, Rule,
     SecurityAssociationPolicy,
 };
@@ -196,8 +196,8 @@ mod tests {
             encryption: EspEncryption::Aes256Gcm,
             lifetime_ms: 20_000,
             lifetime_kilobytes: 0,
-            anti_replay: crds::policy::AntiReplay::Counter,
-            encapsulation: crds::policy::Encapsulation::Udp,
+            anti_replay: crds_base::policy::AntiReplay::Counter,
+            encapsulation: crds_base::policy::Encapsulation::Udp,
             rules,
         }
     }

@@ -47,7 +47,8 @@ pub(super) async fn import_signing_key(
     check_name("label", &request.label, MAX_LABEL_BYTES)?;
     let suffix = if request.overwrite { ", overwrite" } else { "" };
     let object = format!("{}{suffix}", request.label);
-    let (label, overwrite) = (request.label, request.overwrite);
+    let label = request.label;
+    let overwrite = request.overwrite;
     let passphrase = Zeroizing::new(request.passphrase);
     let decrypted = run_blocking(move || signing_key::import(&request.encrypted_pem, &passphrase));
     let result = match decrypted.await? {
@@ -76,7 +77,8 @@ async fn generate_and_install_key(
     let name = group.clone();
     let current = runner.call(move |runner, links| {
         links.check_primary()?;
-        let (core, missing) = (&runner.core, || build_missing_signing_key_error(&name));
+        let core = &runner.core;
+        let missing = || build_missing_signing_key_error(&name);
         let algorithm = core.policy(&name).ok_or_else(missing)?.rekey.signature;
         let current = core.signing_key(&name).ok_or_else(missing)?;
         Ok::<_, ApiError>((algorithm, current.label.clone()))

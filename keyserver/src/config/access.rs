@@ -42,8 +42,8 @@ fn subject_matches(pattern: &str, subject: &str) -> bool {
 /// Returns whether a certificate subject matches `pattern`, ignoring case and attribute order. The
 /// order is ignored because OpenSSL and RFC 4514 list attributes in opposite orders.
 fn matches_ignoring_case_and_order(pattern: &str, subject: &str) -> bool {
-    let (expected, mut actual) =
-        (split_subject_attributes(pattern), split_subject_attributes(subject));
+    let expected = split_subject_attributes(pattern);
+    let mut actual = split_subject_attributes(subject);
     let is_present =
         |expected: &String| actual.iter().any(|actual| subject_matches(expected, actual));
     if expected.len() == actual.len() && expected.iter().all(is_present) {

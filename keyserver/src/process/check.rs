@@ -61,7 +61,8 @@ fn check_tls_files(config: &Config) -> Result<Option<String>, ProcessError> {
     // which this key server verifies clients. Clients may verify the server with other CAs, which
     // are unknown here.
     verify("admin.tls", &config.admin.tls, &config.admin.address)?;
-    let (files, address) = (&config.cooperative.tls, &config.cooperative.advertised_address);
+    let files = &config.cooperative.tls;
+    let address = &config.cooperative.advertised_address;
     let warning = verify("cooperative.tls", files, address)?;
     Ok(warning.map(|reason| {
         format!(

@@ -93,7 +93,8 @@ impl<A: Application> Consensus<A> {
         store: Store,
         application: A,
     ) -> Result<Self, ConsensusError> {
-        let (address, timing) = (settings.listen, settings.timing);
+        let address = settings.listen;
+        let timing = settings.timing;
         let listener = TcpListener::bind(address).await.map_err(|error| {
             let cause = error.to_string();
             ConsensusError::Listen { address, cause }
@@ -110,7 +111,8 @@ impl<A: Application> Consensus<A> {
         let raft = Raft::new(node_id, Arc::new(config), network, store.clone(), machine)
             .await
             .map_err(|error| ConsensusError::Start(error.to_string()))?;
-        let (metrics, candidate) = (raft.metrics(), application.clone());
+        let metrics = raft.metrics();
+        let candidate = application.clone();
         vote_tracker.set_candidate(Box::new(move |term| {
             let membership = Arc::clone(&metrics.borrow_watched().membership_config);
             describe_candidate(node_id, &membership, &candidate, term)

@@ -45,13 +45,14 @@ impl VoteTracker {
     pub(super) async fn may_count_vote(&self, term: u64, deadline: Instant) -> bool {
         let mut election = self.election.subscribe();
         let is_decided = |election: &Election| {
-            (self.describe_candidate.get())
+            self.describe_candidate
+                .get()
                 .is_some_and(|describe| !election.should_wait_for_witnesses(&describe(term)))
         };
         let decided = tokio::time::timeout_at(deadline.into(), election.wait_for(is_decided));
         let is_decided = decided.await.is_ok();
-        let (now, timeout) =
-            (runtime::clock::now(), self.election_timeout * WITNESS_TIMEOUT_FACTOR);
+        let now = runtime::clock::now();
+        let timeout = self.election_timeout * WITNESS_TIMEOUT_FACTOR;
         let mut withheld = lock(&self.withheld);
         if is_decided {
             *withheld = None;

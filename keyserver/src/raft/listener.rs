@@ -73,7 +73,8 @@ pub(super) async fn serve_raft_connections<A: Application>(
     service: Arc<RaftService<A>>,
     lifetime: Duration,
 ) {
-    let (mut handshakes, mut connections) = (JoinSet::new(), JoinSet::new());
+    let mut handshakes = JoinSet::new();
+    let mut connections = JoinSet::new();
     let handshake_limiter = ConnectionLimiter::new(MAX_PENDING_HANDSHAKES, 0);
     let limiter = Arc::new(ConnectionLimiter::new(MAX_CONNECTIONS, MAX_BUFFERED_BYTES));
     loop {
@@ -169,7 +170,9 @@ async fn serve_connection<A: Application>(
     lifetime: Duration,
     permit: ConnectionPermit,
 ) {
-    let (stream, peer, tls) = (authenticated.stream, authenticated.peer, &mut authenticated.tls);
+    let stream = authenticated.stream;
+    let peer = authenticated.peer;
+    let tls = &mut authenticated.tls;
     let certificate_expiry =
         certificates::peer_certificate_expiry(stream.get_ref().1.peer_certificates());
     let (mut reader, mut writer) = tokio::io::split(stream);
@@ -190,10 +193,12 @@ async fn serve_connection<A: Application>(
             let Ok(slot) = slots.clone().acquire_owned().await else {
                 continue;
             };
-            let (service, responses) = (service.clone(), responses.clone());
+            let service = service.clone();
+            let responses = responses.clone();
             requests.spawn(async move {
                 let _slot = slot;
-                let (id, sender) = (frame.id, frame.sender);
+                let id = frame.id;
+                let sender = frame.sender;
                 let response = service.handle_frame(frame, peer.ip()).await;
                 let body = Body::Answer(Box::new(response));
                 let frame = Frame::new(service.handle.store.identity(), sender, id, body);
@@ -258,7 +263,8 @@ async fn wait_for_connection_expiry<T>(
     let jitter = u32::from(runtime::entropy::bytes::<1>()[0]);
     let renewal = started + lifetime / 2 + lifetime / 4 * jitter / 256;
     let mut deadline = certificate_expiry.min(started + lifetime);
-    let (mut due, mut requested) = (false, false);
+    let mut due = false;
+    let mut requested = false;
     loop {
         tokio::select! {
             // Poll the branches in order, so that the peer is asked to reconnect before the

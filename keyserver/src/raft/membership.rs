@@ -165,7 +165,7 @@ impl<A: Application> MembershipManager<A> {
     async fn diagnose_missing_primary(&self) {
         let addresses = self.peer_addresses(false);
         let responses = self.probe_peers(&addresses).await;
-        let identities = Vec::from_iter(responses.iter().flatten().cloned());
+        let identities: Vec<_> = responses.iter().flatten().cloned().collect();
         if is_majority_lost(&self.membership(), &identities) {
             let reason = Some(messages::MAJORITY_LOST.text.to_owned());
             if send_if_changed(&self.handle.wait_reason, reason) {

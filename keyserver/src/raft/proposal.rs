@@ -62,7 +62,8 @@ impl<A: Application> RaftHandle<A> {
             written.unwrap_or_else(|_| unknown("timed out waiting for a majority"))
         } else {
             let (leader, node) = self.leader().filter(|(id, _)| *id != self.store.node_id())?;
-            let (address, request) = (&node.raft_address, PeerRequest::Propose(command));
+            let address = &node.raft_address;
+            let request = PeerRequest::Propose(command);
             match self
                 .peers
                 .call(address, TrafficClass::Proposals, leader, request, remaining)

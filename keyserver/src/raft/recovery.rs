@@ -41,7 +41,8 @@ impl<A: Application> RaftHandle<A> {
         force: bool,
         evictions: Vec<Eviction>,
     ) -> Result<(), RecoveryError> {
-        let (stored, own_id) = (self.membership(), self.store.node_id());
+        let stored = self.membership();
+        let own_id = self.store.node_id();
         let membership = stored.membership();
         if membership.get_node(&own_id).is_none() {
             return Err(RecoveryError::NoData);
@@ -51,7 +52,7 @@ impl<A: Application> RaftHandle<A> {
         addresses.extend(peers.map(|(_, node)| node.raft_address.clone()));
         let timeout = self.timing.election_maximum * 2;
         let queries = addresses.iter().map(|it| self.peers.query_identity(it, timeout));
-        let responses = Vec::from_iter(join_all(queries).await.into_iter().flatten());
+        let responses: Vec<_> = join_all(queries).await.into_iter().flatten().collect();
 
         let responds = |id| id == own_id || responses.iter().any(|it| it.node_id == id);
         let has_primary = matches!(
@@ -67,7 +68,8 @@ impl<A: Application> RaftHandle<A> {
             }
         }
         // Keep the other nodes as learners. The new leader replaces those that lost their data.
-        let nodes = BTreeMap::from_iter(membership.nodes().map(|(id, node)| (*id, node.clone())));
+        let nodes: BTreeMap<_, _> =
+            membership.nodes().map(|(id, node)| (*id, node.clone())).collect();
         let recovered = Membership::new(vec![BTreeSet::from([own_id])], nodes)
             .map_err(|_| RecoveryError::NoData)?;
         self.recovery.send_replace(Some((recovered, evictions)));

@@ -79,7 +79,8 @@ mod tests {
 
     #[test]
     fn rejected_peer_is_reported_once_and_expires() {
-        let (foreign_peers, start) = (RejectedKeyServers::default(), runtime::clock::now());
+        let foreign_peers = RejectedKeyServers::default();
+        let start = runtime::clock::now();
         assert!(foreign_peers.record_rejection(start, foreign_peer("ks-2", 1)));
         let later = start + REJECTED_PEER_TTL / 2;
         assert!(!foreign_peers.record_rejection(later, foreign_peer("ks-2", 1)));

@@ -18,7 +18,8 @@ pub(super) async fn watch_role<A: Application>(
     handle: RaftHandle<A>,
     role_tx: watch::Sender<Role>,
 ) {
-    let (raft, lease) = (&handle.raft, handle.timing.election_maximum);
+    let raft = &handle.raft;
+    let lease = handle.timing.election_maximum;
     let mut metrics = raft.metrics();
     let mut confirmed: Option<(u64, u64)> = None;
     let mut required_resets = 0;

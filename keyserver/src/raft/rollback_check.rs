@@ -49,7 +49,8 @@ impl<A: Application> RaftHandle<A> {
         membership: &StoredMembership,
         request: impl Fn() -> PeerRequest,
     ) -> Vec<(NodeId, Option<PeerResponse>)> {
-        let (own_id, timeout) = (self.store.node_id(), self.timing.election_minimum);
+        let own_id = self.store.node_id();
+        let timeout = self.timing.election_minimum;
         let others = membership.nodes().filter(|(id, _)| **id != own_id);
         let calls = others.map(async |(&id, node)| {
             let call =

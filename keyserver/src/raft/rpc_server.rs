@@ -82,7 +82,8 @@ impl<A: Application> RaftService<A> {
 
     /// Records a join request if the configuration allows the sender to join.
     fn handle_join_request(&self, joining: AdvertisedNodeInfo) {
-        let (name, address) = (&joining.node.name, &joining.node.raft_address);
+        let name = &joining.node.name;
+        let address = &joining.node.raft_address;
         let (address_allowed, peer_allowed) = {
             let configured_servers = self.handle.configured_servers.borrow();
             (
@@ -130,7 +131,8 @@ impl<A: Application> RaftService<A> {
             if let PeerRequest::Hello(Some(foreign)) = *request
                 && self.record_rejected_peer(&foreign, Some(theirs))
             {
-                let (peer, address) = (foreign.node.name, foreign.node.raft_address);
+                let peer = foreign.node.name;
+                let address = foreign.node.raft_address;
                 log_event!(&messages::PEER_FOREIGN, %own, %theirs, peer, address);
             }
             return Err(PeerRejection::Incarnation(own));
@@ -270,7 +272,8 @@ impl<A: Application> RaftService<A> {
         let complete = {
             let mut transfers = lock(&self.transfers);
             if chunk.offset == 0 {
-                let (id, bytes) = (chunk.transfer, Zeroizing::default());
+                let id = chunk.transfer;
+                let bytes = Zeroizing::default();
                 transfers.insert(sender, SnapshotTransfer { id, bytes });
             }
             let transfer = transfers

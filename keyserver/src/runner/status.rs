@@ -51,7 +51,8 @@ fn is_reachable(metrics: &Metrics, id: NodeId) -> bool {
 pub(super) fn collect_peer_traffic_stats(handle: &RaftHandle) -> Vec<(String, TrafficStats)> {
     let metrics = handle.raft.metrics();
     let metrics = metrics.borrow_watched();
-    let (nodes, traffic) = (metrics.membership_config.nodes(), handle.peers.traffic_counters());
+    let nodes = metrics.membership_config.nodes();
+    let traffic = handle.peers.traffic_counters();
     nodes
         .filter(|(id, _)| **id != metrics.id)
         .map(|(_, node)| (node.name.clone(), traffic.stats(&node.raft_address)))
@@ -67,7 +68,8 @@ impl Runner {
 
     /// Returns the status of this key server.
     pub(crate) fn status(&self, handle: &RaftHandle) -> ServerStatus {
-        let (now, volume) = (runtime::clock::now(), self.volume.status());
+        let now = runtime::clock::now();
+        let volume = self.volume.status();
         let role = handle.role.borrow().clone();
         let metrics = handle.raft.metrics();
         let metrics = metrics.borrow_watched();

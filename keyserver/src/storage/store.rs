@@ -204,7 +204,8 @@ impl Store {
         min_term: u64,
     ) -> Result<(), StorageError> {
         let next_term = self.vote().map_or(0, |vote| vote.leader_id.term.saturating_add(1));
-        let (term, node_id) = (min_term.max(next_term), self.node_id());
+        let term = min_term.max(next_term);
+        let node_id = self.node_id();
         let index = self.last_log_id().map_or(0, |last| last.index() + 1);
         let entry = Entry {
             log_id: LogId::new(CommittedLeaderId { term, node_id }, index),
@@ -341,7 +342,8 @@ impl Store {
                 return Ok(Vec::new());
             };
             let oldest = cache.purged.map_or(0, |id| id.index().saturating_add(1));
-            let (first, last) = (first.max(oldest), last.min(newest));
+            let first = first.max(oldest);
+            let last = last.min(newest);
             if first > last {
                 return Ok(Vec::new());
             }

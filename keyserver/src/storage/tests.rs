@@ -227,7 +227,8 @@ async fn store_is_durable_and_atomic_after_power_loss_at_any_point() {
     drop(store);
 
     let operations = std::mem::take(&mut disk.recording().operations);
-    let (mut synced, mut unsynced) = (fresh, Vec::<DiskOperation>::new());
+    let mut synced = fresh;
+    let mut unsynced = Vec::<DiskOperation>::new();
     let mut tried = HashSet::new();
     for (round, operation) in operations.into_iter().enumerate() {
         if matches!(operation, DiskOperation::Sync) {

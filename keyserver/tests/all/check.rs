@@ -2,9 +2,8 @@
 
 use std::path::Path;
 
+use key_servers::process::Processes;
 use rcgen::{BasicConstraints, CertificateParams, CertifiedIssuer, DnType, IsCa, KeyPair};
-
-use crate::support::process::Processes;
 
 type Ca = CertifiedIssuer<'static, KeyPair>;
 
@@ -56,7 +55,9 @@ fn detects_certificates_that_members_would_reject() {
         let certificate = params.signed_by(&leaf_key, &intermediate).expect("a certificate");
         certificate.pem()
     };
-    let (good, intermediate_pem, root_pem) = (issue(params(NAME)), intermediate.pem(), root.pem());
+    let good = issue(params(NAME));
+    let intermediate_pem = intermediate.pem();
+    let root_pem = root.pem();
     let mut expired = params(NAME);
     expired.not_after = rcgen::date_time_ymd(2020, 1, 1);
 

@@ -3,12 +3,9 @@
 
 use std::time::Duration;
 
-use crate::support::cluster::{
-    Cluster, RELAXED_TIMING, TestCa, client_tls, constant_watch, server_tls,
-};
-use crate::support::open;
-use crate::support::waiting::{TEST_TIMEOUT, retry_until, wait_until};
 use futures::future::select_all;
+use key_servers::ca::TestCa;
+use key_servers::waiting::{TEST_TIMEOUT, retry_until, wait_until};
 use keyserver::raft::RaftTiming;
 use keyserver::raft::transport::PeerPool;
 use openraft::async_runtime::WatchReceiver;
@@ -16,6 +13,9 @@ use prometheus_client::metrics::counter::Counter;
 use tokio::io::AsyncReadExt as _;
 use tokio::net::TcpSocket;
 use tokio_rustls::TlsConnector;
+
+use crate::support::cluster::{Cluster, RELAXED_TIMING, client_tls, constant_watch, server_tls};
+use crate::support::open;
 
 /// Returns Raft timing with election timeouts long enough that a busy host does not trigger an
 /// election.
@@ -166,7 +166,8 @@ mod alone {
     #[tokio::test(flavor = "multi_thread")]
     async fn connections_are_renewed_without_missing_a_heartbeat() {
         // Renewal starts at least three seconds before a connection expires.
-        let (lifetime, heartbeat) = (Duration::from_secs(12), Duration::from_secs(2));
+        let lifetime = Duration::from_secs(12);
+        let heartbeat = Duration::from_secs(2);
         let cluster = Cluster::start_with_timing(3, relaxed_timing(heartbeat, lifetime)).await;
         let primary = cluster.wait_for_primary().await;
         let mut expected = Vec::new();

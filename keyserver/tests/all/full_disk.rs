@@ -4,9 +4,9 @@
 use std::io::Write;
 use std::path::{Path, PathBuf};
 
-use crate::support::process::{Processes, policy, wait_for_keys};
-use crate::support::waiting::retry_until;
 use crds::admin::request::RekeyRequest;
+use key_servers::process::{Processes, policy, wait_for_keys};
+use key_servers::waiting::retry_until;
 use keyserver::volume::DiskSpace;
 use nix::mount::{MntFlags, MsFlags, mount, umount2};
 

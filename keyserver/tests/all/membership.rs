@@ -2,11 +2,12 @@
 
 use std::collections::BTreeSet;
 
-use crate::support::cluster::{Cluster, RELAXED_TIMING};
-use crate::support::commands::{commands, propose_commands};
-use crate::support::waiting::{TEST_TIMEOUT, poll_until, retry_until, wait_until};
+use key_servers::waiting::{TEST_TIMEOUT, poll_until, retry_until, wait_until};
 use keyserver::raft::{RemovalError, Role};
 use openraft::async_runtime::WatchReceiver;
+
+use crate::support::cluster::{Cluster, RELAXED_TIMING};
+use crate::support::commands::{commands, propose_commands};
 
 /// Returns the names of the voters according to key server `at`.
 fn voters(cluster: &Cluster, at: usize) -> BTreeSet<String> {

@@ -1,10 +1,9 @@
 //! Tests that discarded keys are erased from the key servers' memory.
 
 use crds::admin::request::RekeyRequest;
-
-use crate::support::member::Member;
-use crate::support::process::{Processes, policy, wait_for_keys};
-use crate::support::waiting::{TEST_TIMEOUT, wait_until};
+use key_servers::member::Member;
+use key_servers::process::{Processes, policy, wait_for_keys};
+use key_servers::waiting::{TEST_TIMEOUT, wait_until};
 
 /// Length of a traffic key in bytes, excluding the salt.
 const KEY_LEN: usize = 32;
@@ -24,8 +23,8 @@ async fn replaced_traffic_key_is_erased_from_all_key_servers() {
     member.run_until("it is registered", registered).await;
 
     let copies = |index: usize| -> usize {
-        let keys = member.keys.iter();
-        keys.map(|key| servers.count_in_memory(index, &key.as_bytes()[..KEY_LEN])).sum()
+        let keys = member.keys.values();
+        keys.map(|key| servers.count_in_memory(index, &key.material[..KEY_LEN])).sum()
     };
     for index in 0..3 {
         assert!(copies(index) >= member.keys.len(), "key server {index}");

@@ -1,13 +1,13 @@
 //! Tests of the key server binary: a single node, a three-node cluster, and startup errors.
 
-use crate::support::process::{Processes, policy, rekey_after_failover, wait_for_keys};
-use crate::support::waiting::{poll_until, retry_until, wait_until};
 use crds::admin::client::{Client, ClientError};
 use crds::admin::error::ErrorCode;
 use crds::admin::request::{
     RekeyRequest, SigningKeyExportRequest, SigningKeyImportRequest, SigningKeyRotationRequest,
 };
 use crds::admin::status::ServerRole;
+use key_servers::process::{Processes, policy, rekey_after_failover, wait_for_keys};
+use key_servers::waiting::{poll_until, retry_until, wait_until};
 use nix::sys::signal::Signal;
 
 #[tokio::test]

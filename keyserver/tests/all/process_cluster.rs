@@ -3,13 +3,13 @@
 
 use std::time::Duration;
 
-use crate::support::member::Member;
-use crate::support::process::{
-    Processes, policy, rekey_after_failover, remove, try_remove, wait_for_keys, wait_for_status,
-};
-use crate::support::waiting::{poll_until, wait_until};
 use crds::admin::client::ClientError;
 use crds::admin::error::ErrorCode;
+use key_servers::member::Member;
+use key_servers::process::{
+    Processes, policy, rekey_after_failover, remove, try_remove, wait_for_keys, wait_for_status,
+};
+use key_servers::waiting::{poll_until, wait_until};
 use nix::sys::signal::Signal;
 
 #[tokio::test]
@@ -198,11 +198,11 @@ async fn new_certificates_and_pre_shared_keys_are_used_without_a_restart() {
     poll_until("the old key is refused", async || {
         let mut member = Member::new().await;
         member.register("m-1.member.getvpn", &[0x0c; 32], 7, servers.ike_address(0));
-        let finished = |member: &Member| member.failure.is_some() || member.registrations == 1;
+        let finished = |member: &Member| member.has_failed() || member.registrations == 1;
         member.run_until("the registration succeeds or fails", finished).await;
         // Stay below the rate limit for registrations, which would refuse any key.
         tokio::time::sleep(Duration::from_millis(500)).await;
-        member.failure
+        member.has_failed().then_some(())
     })
     .await;
     let mut member = Member::new().await;

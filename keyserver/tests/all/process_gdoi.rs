@@ -9,13 +9,12 @@ use gdoi::initiator::{Config, Event, Initiator, Registration};
 use gdoi::push::receiver::{PushOutcome, Receiver};
 use gikev2::Secret;
 use gikev2::wire::Identification;
+use key_servers::process::{Processes, policy, wait_for_keys};
+use key_servers::waiting::{TEST_TIMEOUT, wait_until};
 use nix::sys::signal::Signal;
 use runtime::entropy;
 use test_support::gdoi::pki;
 use tokio::net::UdpSocket;
-
-use crate::support::process::{Processes, policy, wait_for_keys};
-use crate::support::waiting::{TEST_TIMEOUT, wait_until};
 
 /// A simulated GDOI router on a real UDP socket.
 struct Router {
@@ -171,7 +170,8 @@ async fn router_registers_by_certificate_and_is_listed_as_gdoi_member() {
     const NAME: &str = "ks-0.keyserver.getvpn";
     const CENTURY: u64 = 100 * 365 * 86_400;
     let mut servers = Processes::prepare(1);
-    let (ca, key) = (pki::TestCa::new("ours"), pki::rsa_key());
+    let ca = pki::TestCa::new("ours");
+    let key = pki::rsa_key();
     let configuration = std::fs::read_to_string(servers.config_path(0)).expect("it is there");
     let configuration = configuration.replace(
         "preSharedKeysFile: psk.yaml",

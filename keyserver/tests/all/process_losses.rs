@@ -5,16 +5,16 @@ use std::net::Ipv4Addr;
 use std::sync::Arc;
 use std::time::Duration;
 
-use crate::support::cluster::TestCa;
-use crate::support::member::Member;
-use crate::support::process::{Processes, policy, wait_for_keys, wait_for_status};
-use crate::support::waiting::{TEST_TIMEOUT, poll_until, retry_until};
 use crds::admin::client::{Client, ClientError};
 use crds::admin::request::{EvictRequest, RecoverRequest, SigningKeyRotationRequest};
 use crds::admin::status::{MemberRow, PeerStatus};
 use crds::policy::{GroupPolicy, SignatureAlgorithm};
 use futures::future::join_all;
 use gikev2::exchange::retransmit::RetransmissionPolicy;
+use key_servers::ca::TestCa;
+use key_servers::member::Member;
+use key_servers::process::{Processes, policy, wait_for_keys, wait_for_status};
+use key_servers::waiting::{TEST_TIMEOUT, poll_until, retry_until};
 use nix::sys::signal::Signal;
 
 /// Number of members that register concurrently.
@@ -110,7 +110,7 @@ async fn register_with_failover(
     for attempt in 0.. {
         let server = servers[(first + attempt) % servers.len()];
         member.register(&name, &[0x0c; 32], 7, server);
-        let finished = |member: &Member| member.registrations > before || member.failure.is_some();
+        let finished = |member: &Member| member.registrations > before || member.has_failed();
         member.run_until("an attempt is over", finished).await;
         if member.registrations > before {
             return;
@@ -250,7 +250,8 @@ async fn signing_key_rotation_rejects_untrusted_client_and_reaches_offline_peer(
 #[tokio::test]
 async fn recovery_requires_proof_or_force_and_keeps_evictions_and_signing_key() {
     let mut servers = Processes::prepare(3).start_all().await;
-    let (all, survivor) = (servers.client(&[0, 1, 2]), servers.client(&[2]));
+    let all = servers.client(&[0, 1, 2]);
+    let survivor = servers.client(&[2]);
     all.put_group(&ed25519_policy()).await.expect("accepted");
     let before = wait_for_keys(&survivor, "voice").await;
     let refusal = async |force| {

@@ -4,12 +4,12 @@
 use std::path::Path;
 use std::time::Duration;
 
-use crate::support::process::{Processes, policy, wait_for_keys, wait_for_status};
-use crate::support::waiting::retry_until;
 use crds::admin::path;
 use crds::admin::request::{RekeyRequest, SigningKeyRotationRequest};
 use crds::admin::status::GroupStatus;
 use crds::policy::{GroupPolicy, SignatureAlgorithm};
+use key_servers::process::{Processes, policy, wait_for_keys, wait_for_status};
+use key_servers::waiting::retry_until;
 use nix::sys::signal::Signal;
 use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 

@@ -1,10 +1,10 @@
 //! Tests of the admin API's audit log and read-only access.
 
-use crate::support::member::Member;
-use crate::support::process::{Processes, start_with_voice_group};
 use crds::admin::client::ClientError;
 use crds::admin::error::ErrorCode;
 use crds::admin::request::{EvictRequest, RekeyRequest, SigningKeyExportRequest};
+use key_servers::member::Member;
+use key_servers::process::{Processes, start_with_voice_group};
 use rcgen::DnType;
 use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 

@@ -2,14 +2,15 @@
 
 use std::net::IpAddr;
 
-use crate::support::cluster::{Cluster, RELAXED_TIMING};
-use crate::support::member::Member;
-use crate::support::process::{Processes, policy, remove, wait_for_keys};
-use crate::support::waiting::{poll_until, retry_until};
 use crds::admin::client::Client;
 use crds::admin::request::{RekeyRequest, SigningKeyExportRequest};
 use crds::admin::status::GroupStatus;
+use key_servers::member::Member;
+use key_servers::process::{Processes, policy, remove, wait_for_keys};
+use key_servers::waiting::{poll_until, retry_until};
 use nix::sys::signal::Signal;
+
+use crate::support::cluster::{Cluster, RELAXED_TIMING};
 
 const KEY: [u8; 32] = [0x0c; 32];
 
@@ -178,7 +179,7 @@ async fn registrations_and_rekeys_are_counted_and_timed() {
     member.run_until("it has the rekey", |member| member.rekeys.len() == 1).await;
     let mut rejected = Member::new().await;
     rejected.register("m-2.member.getvpn", &KEY, 8, servers.ike_address(0));
-    rejected.run_until("it is refused", |member| member.failure.is_some()).await;
+    rejected.run_until("it is refused", |member| member.has_failed()).await;
     // This member registers and then disappears before the next rekey.
     let mut silent = Member::new().await;
     silent.register("m-3.member.getvpn", &KEY, 7, servers.ike_address(0));

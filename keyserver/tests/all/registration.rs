@@ -2,12 +2,12 @@
 
 use std::net::{Ipv4Addr, SocketAddr};
 
-use crate::support::member::Member;
-use crate::support::process::{
+use crds::admin::request::{DepartedRequest, RekeyRequest};
+use key_servers::member::Member;
+use key_servers::process::{
     Processes, policy, rekey_after_failover, start_with_voice_group, wait_for_keys,
 };
-use crate::support::waiting::{poll_until, retry_until, wait_until};
-use crds::admin::request::{DepartedRequest, RekeyRequest};
+use key_servers::waiting::{poll_until, retry_until, wait_until};
 use nix::sys::signal::Signal;
 
 const KEY: [u8; 32] = [0x0c; 32];
@@ -76,9 +76,9 @@ async fn a_key_server_behaves_the_same_on_ports_500_848_and_4500() {
         member.run_until("it is registered", |member| member.registrations == 1).await;
         members.push((member, server));
     }
-    let spis = members[0].0.spis.clone();
+    let spis = members[0].0.received_spis.clone();
     assert!(!spis.is_empty());
-    assert!(members.iter().all(|(member, _)| member.spis == spis));
+    assert!(members.iter().all(|(member, _)| member.received_spis == spis));
 
     client.rekey("voice", &RekeyRequest::default()).await.expect("committed");
     for (member, server) in &mut members {
@@ -102,7 +102,7 @@ async fn a_key_server_behaves_the_same_on_ports_500_848_and_4500() {
         member.register(&format!("m-{number}.member.getvpn"), &KEY, 7, *server);
         member.run_until("it is registered again", |member| member.registrations == 2).await;
         assert!(member.leave(7), "{server}");
-        member.run_until("it has left", |member| member.left).await;
+        member.run_until("it has left", |member| member.has_left).await;
     }
     retry_until("no member is listed", async || {
         let rows = client.members("voice").await.expect("members");
@@ -142,9 +142,9 @@ async fn wrong_key_and_unknown_group_are_rejected_and_counted() {
     let client = start_with_voice_group(&mut servers).await;
     let mut member = Member::new().await;
     member.register("m-1.member.getvpn", &[1; 32], 7, servers.ike_address(0));
-    member.run_until("it is refused", |member| member.failure.is_some()).await;
+    member.run_until("it is refused", |member| member.has_failed()).await;
     member.register("m-2.member.getvpn", &KEY, 8, servers.ike_address(0));
-    member.run_until("it is refused", |member| member.failure.is_some()).await;
+    member.run_until("it is refused", |member| member.has_failed()).await;
     assert_eq!(member.registrations, 0);
     // The key server responds before it updates the metrics, so poll.
     wait_until("both are counted", || {

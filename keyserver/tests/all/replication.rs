@@ -1,20 +1,22 @@
 //! Tests of Raft replication on loopback, with real stores, listeners and mutual TLS.
 
-use openraft::async_runtime::WatchReceiver;
 use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
 
-use crate::support::cluster::{Cluster, RELAXED_TIMING, TestCa, constant_watch};
-use crate::support::commands::{commands, propose_commands};
-use crate::support::open;
-use crate::support::waiting::{TEST_TIMEOUT, retry_until, wait_until};
 use futures::future::join_all;
+use key_servers::ca::TestCa;
+use key_servers::waiting::{TEST_TIMEOUT, retry_until, wait_until};
 use keyserver::raft::transport::{CallError, PeerPool, PeerRejection};
 use keyserver::raft::{ProposeError, RaftTiming, Role};
 use keyserver::raft_types::{CommandBytes, RaftClusterId};
+use openraft::async_runtime::WatchReceiver;
 use prometheus_client::metrics::counter::Counter;
+
+use crate::support::cluster::{Cluster, RELAXED_TIMING, constant_watch};
+use crate::support::commands::{commands, propose_commands};
+use crate::support::open;
 
 #[tokio::test(flavor = "multi_thread")]
 async fn single_key_server_bootstraps_and_restarts_with_its_state() {
@@ -202,7 +204,7 @@ async fn an_election_waits_for_a_slow_witness_but_not_for_a_dead_one() {
     let raft = |index| cluster.node(index).consensus.handle.raft.clone();
     let rafts = [0, 1, 2].map(raft);
     wait_until("three voters", || {
-        (rafts.iter().all(|raft| raft.voter_ids().count() == 3)).then_some(())
+        rafts.iter().all(|raft| raft.voter_ids().count() == 3).then_some(())
     })
     .await;
     wait_until("node 0 leads", || required_resets(&cluster, 0)).await;
@@ -234,15 +236,18 @@ async fn a_later_confirmation_does_not_hide_a_required_key_reset() {
     let (cluster, primary) = start_with_fixed_primary().await;
     let before = required_resets(&cluster, primary).expect("a primary");
 
-    for is_unconfirmed in [true, false] {
+    let confirm = async |is_unconfirmed| {
         for (_, node) in cluster.running() {
-            let flag = &node.journal.is_unconfirmed;
-            flag.store(is_unconfirmed, Ordering::Relaxed);
+            node.journal.is_unconfirmed.store(is_unconfirmed, Ordering::Relaxed);
         }
         lose_and_regain_quorum(&cluster, primary).await;
-    }
+        required_resets(&cluster, primary).expect("a primary")
+    };
 
-    assert_eq!(required_resets(&cluster, primary), Some(before + 1));
+    // The primary may ask more than once, and each answer without witnesses counts.
+    let without_witnesses = confirm(true).await;
+    assert!(without_witnesses > before);
+    assert_eq!(confirm(false).await, without_witnesses);
 }
 
 #[tokio::test(flavor = "multi_thread")]

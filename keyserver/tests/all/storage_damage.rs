@@ -17,13 +17,15 @@ async fn bit_flip_is_detected_or_harmless() {
     let good = fs::read(&file).expect("readable");
     // Silence panic output on this thread. redb panics on damaged pages, and the store catches
     // those panics.
-    let (previous_hook, test_thread) = (std::panic::take_hook(), std::thread::current().id());
+    let previous_hook = std::panic::take_hook();
+    let test_thread = std::thread::current().id();
     std::panic::set_hook(Box::new(move |panic| {
         if std::thread::current().id() != test_thread {
             previous_hook(panic);
         }
     }));
-    let (mut detected, mut harmless) = (0, 0);
+    let mut detected = 0;
+    let mut harmless = 0;
     let used = good.iter().rposition(|byte| *byte != 0).expect("not empty");
     let fail = |byte: usize, what: String| -> ! {
         let _ = std::panic::take_hook();

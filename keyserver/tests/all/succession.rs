@@ -3,10 +3,10 @@
 
 use std::time::Duration;
 
+use key_servers::waiting::wait_until;
 use keyserver::raft::{RaftTiming, Role};
 
 use crate::support::cluster::{Cluster, RELAXED_TIMING};
-use crate::support::waiting::wait_until;
 
 /// Raft timing that is fast enough for repeated failovers but still stable on a busy host.
 const FAST_TIMING: RaftTiming = RaftTiming {

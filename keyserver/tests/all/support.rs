@@ -2,10 +2,6 @@
 
 pub(crate) mod cluster;
 pub(crate) mod commands;
-pub(crate) mod member;
-pub(crate) mod ports;
-pub(crate) mod process;
-pub(crate) mod waiting;
 
 use std::path::Path;
 use std::sync::atomic::{AtomicBool, Ordering};

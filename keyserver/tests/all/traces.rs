@@ -2,11 +2,11 @@
 
 use std::sync::Arc;
 
-use crate::support::cluster::TestCa;
-use crate::support::member::Member;
-use crate::support::process::{Processes, start_with_voice_group};
-use crate::support::waiting::wait_until;
 use crds::admin::request::RekeyRequest;
+use key_servers::ca::TestCa;
+use key_servers::member::Member;
+use key_servers::process::{Processes, start_with_voice_group};
+use key_servers::waiting::wait_until;
 use nix::sys::signal::Signal;
 use runtime::tls::TlsFiles;
 use rustls::ServerConfig;
@@ -30,7 +30,7 @@ async fn registrations_and_rekeys_are_traced_with_child_spans_and_reasons() {
 
     let mut rejected_member = Member::new().await;
     rejected_member.register("m-2.member.getvpn", &KEY, 8, servers.ike_address(0));
-    rejected_member.run_until("it is refused", |member| member.failure.is_some()).await;
+    rejected_member.run_until("it is refused", |member| member.has_failed()).await;
     let rejected = collector.wait_for_span("registration", "refused");
     assert_eq!(span_attribute(&rejected, "getvpn.cause"), "group_not_found");
     assert_eq!(span_attribute(&rejected, "getvpn.identity"), "FQDN:m-2.member.getvpn");
@@ -88,7 +88,8 @@ async fn start_tls_proxy(collector: &Collector, files: &TlsFiles) -> String {
     tokio::spawn(async move {
         loop {
             let (stream, _) = listener.accept().await.expect("accepted");
-            let (acceptor, backend) = (acceptor.clone(), backend.clone());
+            let acceptor = acceptor.clone();
+            let backend = backend.clone();
             tokio::spawn(async move {
                 let mut outside = acceptor.accept(stream).await.expect("trusted");
                 let mut inside = TcpStream::connect(backend).await.expect("the collector");
@@ -115,7 +116,7 @@ async fn tls_collector_is_verified_with_ssl_cert_file() {
     servers.wait_until_ready(0).await;
     let mut rejected_member = Member::new().await;
     rejected_member.register("m-1.member.getvpn", &KEY, 8, servers.ike_address(0));
-    rejected_member.run_until("it is refused", |member| member.failure.is_some()).await;
+    rejected_member.run_until("it is refused", |member| member.has_failed()).await;
     let rejected = collector.wait_for_span("registration", "refused");
     assert_eq!(span_error(&rejected), "there is no such group");
 }
@@ -135,7 +136,7 @@ async fn unresponsive_collector_does_not_delay_shutdown() {
     for _ in 0..SPAN_COUNT {
         let mut rejected_member = Member::new().await;
         rejected_member.register("m-1.member.getvpn", &KEY, 8, servers.ike_address(0));
-        rejected_member.run_until("it is refused", |member| member.failure.is_some()).await;
+        rejected_member.run_until("it is refused", |member| member.has_failed()).await;
     }
     let _connection = wait_until("the exporter connects", || silent.accept().ok()).await;
     servers.signal(0, Signal::SIGTERM);

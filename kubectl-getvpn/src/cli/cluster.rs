@@ -527,10 +527,8 @@ impl ClusterCommand {
 }
 
 fn keying_parser() -> impl TypedValueParser<Value = Keying> {
-    PossibleValuesParser::new(["group", "pairs"]).map(|it| match it.eq_ignore_ascii_case("pairs") {
-        true => Keying::Pairs,
-        false => Keying::Group,
-    })
+    PossibleValuesParser::new(["group", "pairs"])
+        .map(|it| if it.eq_ignore_ascii_case("pairs") { Keying::Pairs } else { Keying::Group })
 }
 
 fn on_deletion_parser() -> impl TypedValueParser<Value = OnDeletion> {
@@ -538,8 +536,11 @@ fn on_deletion_parser() -> impl TypedValueParser<Value = OnDeletion> {
         PossibleValue::new("keep-encrypting").alias("KeepEncrypting"),
         PossibleValue::new("unprotect"),
     ]);
-    names.map(|name| match name.eq_ignore_ascii_case("unprotect") {
-        true => OnDeletion::Unprotect,
-        false => OnDeletion::KeepEncrypting,
+    names.map(|name| {
+        if name.eq_ignore_ascii_case("unprotect") {
+            OnDeletion::Unprotect
+        } else {
+            OnDeletion::KeepEncrypting
+        }
     })
 }

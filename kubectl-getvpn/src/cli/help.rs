@@ -40,7 +40,7 @@ mod tests {
     #[test]
     fn every_command_belongs_to_one_task() {
         let command = Arguments::command();
-        let mut defined = Vec::from_iter(command.get_subcommands().map(Command::get_name));
+        let mut defined: Vec<_> = command.get_subcommands().map(Command::get_name).collect();
         let mut listed = TASKS.map(|(_, names)| names).concat();
         defined.sort_unstable();
         listed.sort_unstable();

@@ -78,14 +78,15 @@ fn parse_for_context<T>(
     text: &str,
     parse: fn(&str) -> Result<T, String>,
 ) -> Result<(String, Vec<T>), String> {
-    let (context, values) = (text.rsplit_once('='))
+    let (context, values) = text
+        .rsplit_once('=')
         .ok_or("must start with the cluster's context and `=`, as in west=VALUE")?;
     let values: Result<_, _> = values.split(',').map(parse).collect();
     Ok((context.to_owned(), values?))
 }
 
 fn parse_address(text: &str) -> Result<SocketAddr, String> {
-    (text.trim().parse()).map_err(|_| "must be an address such as 192.0.2.7:10252".to_owned())
+    text.trim().parse().map_err(|_| "must be an address such as 192.0.2.7:10252".to_owned())
 }
 
 pub(crate) fn parse_site_name(text: &str) -> Result<String, String> {
@@ -93,7 +94,7 @@ pub(crate) fn parse_site_name(text: &str) -> Result<String, String> {
     let is_valid = name.len() <= 20
         && name.starts_with(|first: char| first.is_ascii_lowercase())
         && !name.ends_with('-')
-        && (name.bytes()).all(|byte| byte.is_ascii_alphanumeric() || byte == b'-');
+        && name.bytes().all(|byte| byte.is_ascii_alphanumeric() || byte == b'-');
     is_valid.then_some(name).ok_or_else(|| {
         "a site name starts with a letter, and has at most 20 letters, digits and '-'".to_owned()
     })

@@ -98,7 +98,8 @@ pub async fn list_services(
     let namespaced = connection.with_current_namespace();
     let services: Vec<Service> = namespaced.list(None, "list Services").await?;
     let slices: Vec<EndpointSlice> = namespaced.list(None, "list EndpointSlices").await?;
-    let (services, slices) = (Vec::from_iter(&services), Vec::from_iter(&slices));
+    let services = Vec::from_iter(&services);
+    let slices = Vec::from_iter(&slices);
     Ok(find_services_for_dnat(&services, &slices, &[], &[], &ALL_NETWORKS))
 }
 

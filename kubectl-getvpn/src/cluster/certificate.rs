@@ -211,10 +211,8 @@ mod tests {
     #[test]
     fn finished_csr_yields_chain_and_ca_or_rejection_reason() {
         assert!(!is_csr_finished(&status("Approved", None)), "approved but not yet issued");
-        let (leaf, ca) = (
-            format!("{PEM_CERTIFICATE_HEADER}\nown\n"),
-            format!("{PEM_CERTIFICATE_HEADER}\nauthority\n"),
-        );
+        let leaf = format!("{PEM_CERTIFICATE_HEADER}\nown\n");
+        let ca = format!("{PEM_CERTIFICATE_HEADER}\nauthority\n");
         let bundle = format!("{leaf}{ca}");
         let issued = status("Approved", Some(&bundle));
         assert!(is_csr_finished(&issued));

@@ -182,9 +182,9 @@ impl Connection {
         patch: serde_json::Value,
         operation: &str,
     ) -> Result<Option<K>, ClusterError> {
-        match (api.patch(name, &self.patch_params(), &Patch::Merge(patch))).await {
+        match api.patch(name, &self.patch_params(), &Patch::Merge(patch)).await {
             Err(kube::Error::Api(status)) if status.code == 404 => Ok(None),
-            result => (result.map(Some)).map_err(ClusterError::wrap_api_error(operation)),
+            result => result.map(Some).map_err(ClusterError::wrap_api_error(operation)),
         }
     }
 

@@ -105,7 +105,8 @@ pub fn compute_counter_delta(pod: &str, before: &Value, after: &Value) -> Counte
             .filter(|(_, growth)| *growth > 0)
             .collect()
     };
-    let (packets, mut plaintext) = (increases("/packets"), increases("/guard/drops"));
+    let packets = increases("/packets");
+    let mut plaintext = increases("/guard/drops");
     plaintext.retain(|rule, _| rule.starts_with("clear_"));
     CounterDelta {
         pod: pod.to_owned(),
@@ -171,7 +172,8 @@ async fn exec_probe_in_pod(connection: &Connection, pod: &str, flow: Flow) -> Pr
         protocol: flow.protocol,
         source_port: from,
     };
-    let (from, to) = (from.to_string(), to.to_string());
+    let from = from.to_string();
+    let to = to.to_string();
     let command = [
         PROGRAM,
         "reach",
@@ -266,7 +268,8 @@ mod tests {
     #[test]
     fn reports_outdated_sidecar() {
         let explain = |message: &str| {
-            let (pod, message) = ("wan/a".to_owned(), message.to_owned());
+            let pod = "wan/a".to_owned();
+            let message = message.to_owned();
             explain_outdated_sidecar(ClusterError::Member { pod, message }).to_string()
         };
         let old = explain("error: unexpected argument '--protocol' found");

@@ -4,34 +4,37 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use crds::v1alpha1::GetVpnGroup;
-use k8s_openapi::api::apps::v1::{Deployment, StatefulSet};
+use k8s_openapi::api::apps::v1::{DaemonSet, Deployment, StatefulSet};
 use k8s_openapi::api::batch::v1::CronJob;
 use k8s_openapi::api::core::v1::{Event, Namespace, Node, PersistentVolumeClaim, Pod};
 use kube::api::ListParams;
 use kube::core::PartialObjectMeta;
 use kube::{Api, ResourceExt};
 use operator_core::feed::is_node_ready;
+use operator_core::health::{self, REASON_PROTECTION_LOST};
 use operator_core::objects::{labels, names};
 use operator_core::rbac;
+use operator_core::resources::group_member::pods::is_ready;
 use operator_core::resources::group_member::selector::CONDITION_NO_MATCHING_PODS;
 
 use super::connection::{Connection, NamespacedResource, list_valid};
 use super::diagnosis::{
-    NamespaceSnapshot, OperatorObjects, PendingVolume, REASON_NOT_WATCHED, Resource,
+    CreateFailure, NamespaceSnapshot, OperatorObjects, PendingVolume, REASON_NOT_WATCHED, Resource,
+    unix_now,
 };
 use super::error::{ClusterError, is_forbidden};
-use super::installation::Installation;
+use super::installation::{AGENTS_NAME, Installation};
 use super::support_bundle::OPERATOR_SELECTOR;
 
 /// Adds non-member pods, pod template labels, pod creation failures, pending volumes and operator
 /// problems to each namespace's snapshot.
 ///
-/// Returns a warning if the user lacks the permissions to check the operator. Fails on any other
+/// Returns whether the user has the permissions to check the operator. Fails on any other
 /// error while listing pods or Leases.
 pub async fn collect_pod_and_operator_state(
     connection: &Connection,
     snapshots: &mut BTreeMap<String, NamespaceSnapshot>,
-) -> Result<Option<String>, ClusterError> {
+) -> Result<bool, ClusterError> {
     let without_role = ListParams::default()
         .labels(&format!("!{}", labels::ROLE_LABEL))
         // A pod without an address sends nothing.
@@ -55,10 +58,12 @@ pub async fn collect_pod_and_operator_state(
         snapshot.pending_volumes = find_pending_volumes(&namespaced, &snapshot.pods).await;
     }
     let operators = fetch_operator_objects(connection).await?;
-    let now = runtime::clock::since_epoch().as_secs();
-    let now = i64::try_from(now).unwrap_or(i64::MAX);
+    let now = unix_now();
     for (namespace, snapshot) in snapshots.iter_mut() {
-        snapshot.operator_finding = operators.check(namespace, now);
+        let finding = operators.check(namespace, now);
+        let has_resources = !snapshot.resources.is_empty();
+        snapshot.operator_finding =
+            finding.filter(|finding| has_resources || finding.reason != REASON_NOT_WATCHED);
     }
     // A missing operator may be the reason why there is nothing else to check.
     if snapshots.is_empty()
@@ -69,31 +74,64 @@ pub async fn collect_pod_and_operator_state(
         snapshot.operator_finding = Some(finding);
     }
     let operator_unreadable = operators.pods.is_none() && operators.leases.is_none();
-    Ok(operator_unreadable.then(|| {
-        "cannot check whether an operator manages these namespaces: this requires permission to `list` pods or leases in the operator's namespace".to_owned()
-    }))
+    Ok(!operator_unreadable)
 }
 
-/// Records which namespaces have the label `getvpn.dev/injection=protect`. Does nothing if the user
-/// lacks permission to list namespaces.
-pub async fn record_namespace_protect_labels(
+/// Records the label `getvpn.dev/injection` of the selected namespaces, as far as the user may read
+/// them.
+pub async fn record_namespace_labels(
     connection: &Connection,
     snapshots: &mut BTreeMap<String, NamespaceSnapshot>,
 ) {
-    let labelled = ListParams::default().labels(&format!(
-        "{}={}",
-        labels::NAMESPACE_INJECTION_LABEL,
-        labels::INJECTION_PROTECT
-    ));
-    let namespaces = Api::<Namespace>::all(connection.client.clone());
-    for namespace in namespaces.list(&labelled).await.into_iter().flatten() {
-        let name = namespace.name_any();
+    let api = Api::<Namespace>::all(connection.client.clone());
+    let namespaces = if connection.all_namespaces {
+        let labelled = ListParams::default().labels(labels::NAMESPACE_INJECTION_LABEL);
+        api.list(&labelled).await.map(|list| list.items).unwrap_or_default()
+    } else {
+        Vec::from_iter(api.get(&connection.namespace).await)
+    };
+    for namespace in namespaces {
         if namespace.metadata.deletion_timestamp.is_none()
-            && (connection.all_namespaces || name == connection.namespace)
+            && let Some(value) = labels::get(&namespace.metadata, labels::NAMESPACE_INJECTION_LABEL)
+            && value != labels::INJECTION_DISABLED
         {
-            snapshots.entry(name).or_default().has_protect_label = true;
+            snapshots.entry(namespace.name_any()).or_default().injection_label =
+                Some(value.to_owned());
         }
     }
+}
+
+/// Adds the node agents that do not start to the snapshot of the operator's namespace, as far as
+/// the user may read them.
+pub async fn record_agents(
+    connection: &Connection,
+    snapshots: &mut BTreeMap<String, NamespaceSnapshot>,
+) -> Result<(), ClusterError> {
+    let system = Installation::find(connection).await?.namespaced;
+    let set = system.namespaced_api::<DaemonSet>().get(AGENTS_NAME).await.ok();
+    let Some(status) = set.and_then(|set| set.status) else {
+        return Ok(());
+    };
+    let selector = format!("{}={}", labels::ROLE_LABEL, crds::node_member::ROLE);
+    let agents: Vec<Pod> =
+        system.list(Some(&selector), "list the agents").await.unwrap_or_default();
+    let desired = status.desired_number_scheduled;
+    let is_incomplete = status.current_number_scheduled < desired
+        || status.updated_number_scheduled.unwrap_or_default() < desired;
+    let mut failure = None;
+    if is_incomplete {
+        let events = format!("involvedObject.kind=DaemonSet,involvedObject.name={AGENTS_NAME}");
+        // The Event outlasts its cause, but any later creation has an Event too.
+        let latest = fetch_latest_event(&system, &events).await;
+        let refusal = latest.filter(|event| event.reason.as_deref() == Some("FailedCreate"));
+        failure = refusal.and_then(|event| event.message);
+    }
+    if failure.is_some() || !agents.iter().all(is_ready) {
+        let snapshot = snapshots.entry(system.namespace).or_default();
+        snapshot.create_failures.extend(failure.map(|error| CreateFailure::Agents { error }));
+        snapshot.agents = agents;
+    }
+    Ok(())
 }
 
 /// Returns the names of the nodes that are not ready, or none if the user may not list nodes.
@@ -109,8 +147,8 @@ pub async fn list_unready_nodes(connection: &Connection) -> Result<BTreeSet<Stri
     }
 }
 
-/// Returns the namespaces of the groups whose `allowedNamespaces` names the connection's namespace.
-/// Returns none if the groups cannot be listed in all namespaces.
+/// Returns the namespaces of the groups whose `allowedNamespaces` names the connection's namespace,
+/// or that have lost it. Returns none if the groups cannot be listed in all namespaces.
 pub async fn find_namespaces_of_allowing_groups(connection: &Connection) -> Vec<String> {
     let groups =
         list_valid::<GetVpnGroup>(Api::all(connection.client.clone()), &ListParams::default())
@@ -118,7 +156,11 @@ pub async fn find_namespaces_of_allowing_groups(connection: &Connection) -> Vec<
     let allowing = groups.into_iter().flatten().filter(|group| {
         let allowed = group.spec.allowed_namespaces.iter();
         let mut names = allowed.flat_map(|it| it.names.iter().flatten());
+        let object = format!("Namespace/{}", connection.namespace);
+        let mut problems = health::Subject::from(group).stored_problems().iter();
         names.any(|name| *name == connection.namespace)
+            || problems
+                .any(|problem| problem.reason == REASON_PROTECTION_LOST && problem.object == object)
     });
     allowing.filter_map(|group| group.namespace()).collect()
 }
@@ -154,14 +196,15 @@ pub async fn fetch_latest_event_message(
     connection: &Connection,
     field_selector: &str,
 ) -> Option<String> {
+    fetch_latest_event(connection, field_selector).await?.message
+}
+
+async fn fetch_latest_event(connection: &Connection, field_selector: &str) -> Option<Event> {
     let events = connection.namespaced_api::<Event>();
     let events = events.list(&ListParams::default().fields(field_selector)).await;
-    let events = events.ok()?.into_iter();
-    events
-        .max_by_key(|event| {
-            event.last_timestamp.clone().or(event.metadata.creation_timestamp.clone())
-        })?
-        .message
+    events.ok()?.into_iter().max_by_key(|event| {
+        event.last_timestamp.clone().or(event.metadata.creation_timestamp.clone())
+    })
 }
 
 /// Returns whether a GroupMember's selector matches no existing pod.
@@ -194,12 +237,11 @@ async fn list_pod_template_labels(connection: &Connection) -> Vec<BTreeMap<Strin
     labels.collect()
 }
 
-/// Finds key server StatefulSets that have too few pods. Returns pairs of StatefulSet name and
-/// latest `FailedCreate` event message.
+/// Finds key server StatefulSets that have too few pods, each with its latest refusal.
 async fn find_pod_creation_failures(
     connection: &Connection,
     snapshot: &NamespaceSnapshot,
-) -> Vec<(String, String)> {
+) -> Vec<CreateFailure> {
     let groups = snapshot.resources.iter().filter_map(Resource::as_group).filter(|group| {
         let desired = group.spec.key_servers.as_ref().map(|spec| spec.replicas);
         let status = group.status.as_ref().and_then(|status| status.key_servers.as_ref());
@@ -212,7 +254,7 @@ async fn find_pod_creation_failures(
             "involvedObject.kind=StatefulSet,involvedObject.name={set},reason=FailedCreate"
         );
         let message = fetch_latest_event_message(connection, &field_selector).await;
-        found.extend(message.map(|message| (set, message)));
+        found.extend(message.map(|error| CreateFailure::KeyServers { set, error }));
     }
     found
 }
@@ -260,7 +302,8 @@ mod tests {
         tokio::spawn(async move {
             while let Ok((stream, _)) = listener.accept().await {
                 let mut stream = BufReader::new(stream);
-                let (mut request, mut line) = (String::new(), String::new());
+                let mut request = String::new();
+                let mut line = String::new();
                 stream.read_line(&mut request).await.expect("a request");
                 while line != "\r\n" {
                     line.clear();
@@ -303,7 +346,8 @@ mod tests {
 
     #[tokio::test]
     async fn missing_operator_is_reported_in_a_namespace_without_resources() {
-        let (api, mut snapshots) = (mock_connection(false).await, BTreeMap::new());
+        let api = mock_connection(false).await;
+        let mut snapshots = BTreeMap::new();
         collect_pod_and_operator_state(&api, &mut snapshots).await.expect("API requests succeed");
         let finding = snapshots["shop"].operator_finding.as_ref();
         assert_eq!(finding.expect("a finding").reason, "NoOperator");
@@ -314,12 +358,12 @@ mod tests {
         for forbidden in [true, false] {
             let mut snapshots = BTreeMap::from([("shop".to_owned(), NamespaceSnapshot::default())]);
             let api = mock_connection(forbidden).await;
-            let note = collect_pod_and_operator_state(&api, &mut snapshots)
+            let is_checked = collect_pod_and_operator_state(&api, &mut snapshots)
                 .await
                 .expect("API requests succeed");
             let snapshot = &snapshots["shop"];
             assert_eq!(snapshot.other_pods.len(), 1);
-            assert_eq!(note.is_some(), forbidden, "{note:?}");
+            assert_eq!(is_checked, !forbidden);
             assert_eq!(snapshot.operator_finding.is_none(), forbidden, "{snapshot:?}");
         }
     }

@@ -25,6 +25,10 @@ pub enum ClusterError {
         /// The error of the failed request.
         error: Box<Self>,
     },
+    #[error(
+        "getvpn is not installed in the cluster at {0}; check --context, or run `kubectl getvpn install`"
+    )]
+    NotInstalled(String),
     /// A Secret has missing or invalid credentials.
     #[error("Secret {name}: {message}")]
     Credentials { name: String, message: String },

@@ -84,7 +84,8 @@ impl PeerIndex {
                 owners.entry(address).or_default().push((peer.clone(), time.clone()));
             }
         };
-        let nodes_and_services = (nodes.iter())
+        let nodes_and_services = nodes
+            .iter()
             .map(|it| (node_source_addresses(it, &|_| false), format!("node {}", it.name_any())))
             .chain(services.iter().map(|it| {
                 (cluster_ips_of_service(it), format!("Service {}", namespaced_name(it)))
@@ -102,8 +103,8 @@ impl PeerIndex {
                     pod_networks.extend(pool.map(|it| it.trunc()));
                 }
             }
-            let (namespace, mut labels) =
-                (pod.namespace().unwrap_or_default(), pod.labels().clone());
+            let namespace = pod.namespace().unwrap_or_default();
+            let mut labels = pod.labels().clone();
             labels.retain(|key, _| WORKLOAD_LABEL_KEYS.contains(&key.as_str()));
             let name = owning_workload(pod)
                 .map_or_else(|| namespaced_name(pod), |(_, name)| format!("{namespace}/{name}"));
@@ -124,7 +125,10 @@ impl PeerIndex {
         let latest = owners.max_by_key(|(_, lifetime)| *lifetime.start());
         latest.map_or_else(
             || FlowPeer {
-                name: (self.hosts.iter().find(|it| has_address(it, address)))
+                name: self
+                    .hosts
+                    .iter()
+                    .find(|it| has_address(it, address))
                     .map_or_else(|| address.to_string(), |it| format!("host {}", it.name_any())),
                 selector: None,
                 is_pod: self.pod_networks.iter().any(|it| it.contains(&address)),
@@ -165,9 +169,10 @@ fn lifetime(pod: &Pod) -> RangeInclusive<i64> {
     let containers = pod.status.iter().flat_map(|it| &it.container_statuses).flatten();
     let exits =
         containers.filter_map(|it| it.state.as_ref()?.terminated.as_ref()?.finished_at.as_ref());
-    let end = match is_finished(pod) {
-        true => exits.map(|it| it.0.as_second() + TIME_TOLERANCE_SECONDS).max().unwrap_or(i64::MIN),
-        false => i64::MAX,
+    let end = if is_finished(pod) {
+        exits.map(|it| it.0.as_second() + TIME_TOLERANCE_SECONDS).max().unwrap_or(i64::MIN)
+    } else {
+        i64::MAX
     };
     start.map_or(i64::MIN, |it| it - TIME_TOLERANCE_SECONDS)..=end
 }

@@ -230,7 +230,9 @@ mod tests {
             let bypass = file["groups"][0]["bypass"].clone();
             (bypass, file["localBypass"].clone(), file["allowClear"].clone())
         };
-        let (none, include, exclude) = (json!([]), json!("Include"), json!("Exclude"));
+        let none = json!([]);
+        let include = json!("Include");
+        let exclude = json!("Exclude");
         assert_eq!(lists(&json!({})), (transit_flows.clone(), include.clone(), none.clone()));
         assert_eq!(
             lists(&json!({"localBypass": "Exclude"})),

@@ -65,12 +65,13 @@ impl Helm {
         let mut command = self.command();
         command.args(["rollback", "--", release, &metadata["revision"].to_string()]);
         let output = command.output().map_err(describe_start_failure)?;
-        match output.status.success() {
-            true => Ok(true),
-            false => Err(ClusterError::Usage(format!(
+        if output.status.success() {
+            Ok(true)
+        } else {
+            Err(ClusterError::Usage(format!(
                 "release {release} is partly removed, and `helm rollback` failed: {}; run `kubectl getvpn uninstall` first",
                 String::from_utf8_lossy(&output.stderr).trim()
-            ))),
+            )))
         }
     }
 

@@ -104,8 +104,8 @@ impl ExternalEndpoint {
     ) -> Result<Vec<SocketAddr>, ClusterError> {
         let spec = self.service.spec.clone().unwrap_or_default();
         let port = spec.ports.into_iter().flatten().next().unwrap_or_default();
-        let external =
-            Vec::from_iter(external_ips(&self.service).iter().filter_map(|it| it.parse().ok()));
+        let external: Vec<_> =
+            external_ips(&self.service).iter().filter_map(|it| it.parse().ok()).collect();
         let (addresses, port) = match (spec.type_.as_deref(), port.node_port) {
             (Some("NodePort"), Some(node_port)) if external.is_empty() => {
                 let all = list_nodes(connection)

@@ -18,6 +18,8 @@ use super::error::{ClusterError, is_forbidden};
 const DEFAULT_NAMESPACE: &str = "getvpn-system";
 /// Name of the operator's Deployment and ClusterRoleBinding.
 pub const OPERATOR_NAME: &str = "getvpn-operator";
+/// Name of the node agents' DaemonSet.
+pub const AGENTS_NAME: &str = "getvpn-node-agent";
 const DEFAULT_ENROLMENT_PORT: u16 = 10251;
 
 pub struct Installation {

@@ -14,7 +14,8 @@ impl Query {
     /// Parses a kubectl-style JSONPath expression. The leading `$` is optional, and `\.` escapes a
     /// dot in a field name.
     pub(super) fn parse(text: &str) -> Result<Self, String> {
-        let (mut query, mut depth) = ("$".to_owned(), 0);
+        let mut query = "$".to_owned();
+        let mut depth = 0;
         let mut characters = text.trim().trim_start_matches(['$', '@']).chars().peekable();
         while let Some(character) = characters.next() {
             depth += i32::from(character == '[') - i32::from(character == ']');
@@ -46,7 +47,7 @@ impl Query {
     /// Joins all values that match this query with `separator`. Strings are not quoted.
     pub(super) fn format(&self, value: &Value, separator: &str) -> String {
         let format = |it: &Value| it.as_str().map_or_else(|| it.to_string(), str::to_owned);
-        Vec::from_iter(self.find(value).into_iter().map(format)).join(separator)
+        self.find(value).into_iter().map(format).collect::<Vec<_>>().join(separator)
     }
 }
 

@@ -176,8 +176,8 @@ async fn load_tls_config(
     group: &str,
 ) -> Result<Arc<ClientConfig>, ClusterError> {
     let secrets = connection.namespaced_api::<Secret>();
-    let (admin, reader) =
-        (names::admin_secret_name(group), names::read_only_client_secret_name(group));
+    let admin = names::admin_secret_name(group);
+    let reader = names::read_only_client_secret_name(group);
     let mut secret_name = format!("{}/{admin}", connection.namespace);
     let mut operation = format!("read the administrator's certificate in Secret {secret_name}");
     let mut found = secrets.get(&admin).await;
@@ -270,7 +270,8 @@ mod tests {
     #[tokio::test]
     async fn falls_back_to_reader_certificate_when_admin_secret_is_forbidden() {
         let issued = rcgen::generate_simple_self_signed(["a".to_owned()]).expect("certificate");
-        let (certificate, key) = (issued.cert.pem(), issued.signing_key.serialize_pem());
+        let certificate = issued.cert.pem();
+        let key = issued.signing_key.serialize_pem();
         let secret = |name: &str| {
             let entries = [("ca.crt", &certificate), ("tls.crt", &certificate), ("tls.key", &key)];
             let data =

@@ -1,10 +1,9 @@
 //! Changes a group's keying, and checks whether its key servers have the change.
 
-use crds::v1alpha1::{Action, Keying, SecurityAssociation};
+use crds::v1alpha1::{Action, GetVpnGroupStatus, Keying, SecurityAssociation};
 use kube::ResourceExt;
 use kube::api::Patch;
-use operator_core::objects::list_utils::array_items;
-use serde_json::{Value, json};
+use serde_json::json;
 
 use super::connection::Connection;
 use super::error::ClusterError;
@@ -49,8 +48,9 @@ pub async fn set(connection: &Connection, group: &str, keying: Keying) -> Result
 }
 
 /// Returns whether the policy in a group's `status` has the keying of `association`.
-pub fn is_in_policy(association: &SecurityAssociation, status: &Value) -> bool {
+pub fn is_in_policy(association: &SecurityAssociation, status: Option<&GetVpnGroupStatus>) -> bool {
+    let policy = status.and_then(|status| status.policy.as_ref());
     let has_pair_keys =
-        array_items(&status["policy"]["pairKeys"]).any(|it| *it == association.name_any());
+        policy.is_some_and(|policy| policy.pair_keys.contains(&association.name_any()));
     has_pair_keys == (association.spec.transform.keying == Keying::Pairs)
 }

@@ -9,7 +9,7 @@ use k8s_openapi::api::core::v1::Pod;
 use kube::ResourceExt;
 use kube::api::{AttachParams, ListParams};
 use operator_core::objects::labels;
-use operator_core::resources::group_member::pods::uses_node_agent;
+use operator_core::resources::group_member::pods::{is_ready, uses_node_agent};
 use serde_json::Value;
 use tokio::io::AsyncReadExt;
 
@@ -19,7 +19,7 @@ use super::installation::Installation;
 
 /// Container name in node agent pods.
 pub const NODE_AGENT_CONTAINER_NAME: &str = "agent";
-/// Timeout for a request through a port forward.
+/// Timeout for a request through a port forward, and for the output of a command in a container.
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(30);
 /// Maximum number of bytes read from a command's stdout or stderr.
 const MAX_OUTPUT_BYTES: u64 = 4 << 20;
@@ -197,7 +197,9 @@ pub async fn find_node_agent(
     let agents = agents.list(&params).await;
     let agents = agents.map_err(ClusterError::wrap_api_error("find the pod's node agent"))?;
     let not_terminating = |agent: &&Pod| agent.metadata.deletion_timestamp.is_none();
-    let agent = agents.iter().find(not_terminating).ok_or_else(|| {
+    // In a rollout, the node also has an agent that is still starting.
+    let agent = agents.iter().filter(not_terminating).min_by_key(|agent| !is_ready(agent));
+    let agent = agent.ok_or_else(|| {
         let message = format!("there is no agent on node {node} to run this pod's member");
         build_member_error(connection, &object.name_any(), message)
     })?;
@@ -220,16 +222,22 @@ async fn exec_in_container(
             connection.namespace
         )),
     )?;
-    let (stdout, stderr) = (process.stdout(), process.stderr());
+    let stdout = process.stdout();
+    let stderr = process.stderr();
     let status = process.take_status();
-    let (output, error_output) = tokio::join!(read_all(stdout), read_all(stderr));
+    let read_status = async { status?.await };
+    let finished = async { tokio::join!(read_all(stdout), read_all(stderr), read_status) };
+    // The stream stays open if the kubelet or the member hangs.
+    let Ok((output, error_output, status)) = tokio::time::timeout(REQUEST_TIMEOUT, finished).await
+    else {
+        process.abort();
+        let message = format!("no response within {} s", REQUEST_TIMEOUT.as_secs());
+        return Err(build_member_error(connection, name, message));
+    };
     let unreadable =
         |error: std::io::Error| build_member_error(connection, name, error.to_string());
-    let (output, error_output) = (output.map_err(unreadable)?, error_output.map_err(unreadable)?);
-    let status = match status {
-        Some(status) => status.await,
-        None => None,
-    };
+    let output = output.map_err(unreadable)?;
+    let error_output = error_output.map_err(unreadable)?;
     match status.and_then(|status| status.status) {
         Some(outcome) if outcome == "Success" => Ok(output),
         _ => Err(build_member_error(connection, name, error_output.trim().to_owned())),

@@ -94,7 +94,8 @@ pub async fn build_not_found_error<K: NamespacedResource>(
     parameters: &ListParams,
     fallback_hint: &str,
 ) -> ClusterError {
-    let (kind, current_namespace) = (K::kind(&()), &connection.namespace);
+    let kind = K::kind(&());
+    let current_namespace = &connection.namespace;
     // List objects in all namespaces to build a "did you mean" hint. If listing fails, try only the
     // current namespace and ignore further errors.
     let cluster_wide = Api::<K>::all(connection.client.clone());
@@ -209,7 +210,8 @@ async fn resolve_workload_pod(
             )));
         }
     };
-    let (client, namespace) = (connection.client.clone(), &connection.namespace);
+    let client = connection.client.clone();
+    let namespace = &connection.namespace;
     let objects: Api<DynamicObject> = Api::namespaced_with(client, namespace, &resource);
     let object = objects
         .get(name)

@@ -33,7 +33,8 @@ pub async fn forward_port(
     tasks.spawn(async move {
         let mut connections = JoinSet::new();
         while let Ok((mut local_stream, _)) = listener.accept().await {
-            let (pods, pod) = (pods.clone(), pod.clone());
+            let pods = pods.clone();
+            let pod = pod.clone();
             connections.spawn(async move {
                 // Close the local connection if port forwarding fails. The local client then
                 // reports the error.

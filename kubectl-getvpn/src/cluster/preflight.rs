@@ -10,13 +10,13 @@ mod state;
 mod tests;
 
 use crds::v1alpha1::Resources;
+use crds::v1alpha1::Severity;
 use kube::ResourceExt;
 use operator_core::objects::labels::{self, POD_SECURITY_ENFORCE_LABEL};
 use operator_core::objects::list_utils::{counted, sorted_unique};
 use operator_core::pods::injection::find_quota_conflict;
 use operator_core::pods::namespace_protection::{EMPTY_DIR_NOTE, has_default_storage_class};
 
-use super::diagnosis::Severity;
 pub use network::translates_services_in_sockets;
 pub use report::Report;
 pub use state::{ClusterState, NETWORK_CONFIG_MAPS};
@@ -68,7 +68,7 @@ fn split_problem_and_remedy(message: &str) -> (&str, &str) {
 /// Returns whether a version such as `v1.30.2-gke.1` or `containerd://1.5.9` is below `minimum`.
 pub(super) fn is_version_below(version: &str, minimum: [u32; 2]) -> bool {
     let numbers = version.split(|it: char| !it.is_ascii_digit()).filter_map(|it| it.parse().ok());
-    Vec::from_iter(numbers).first_chunk().is_some_and(|found| *found < minimum)
+    numbers.collect::<Vec<_>>().first_chunk().is_some_and(|found| *found < minimum)
 }
 
 fn check_nodes(state: &ClusterState, report: &mut Report) {

@@ -76,7 +76,7 @@ impl Prometheus {
             url: self.url.clone(),
             message: crds::text::to_single_line(&format!("{message:.300}")),
         };
-        let query = String::from_iter(query.bytes().map(|byte| format!("%{byte:02X}")));
+        let query: String = query.bytes().map(|byte| format!("%{byte:02X}")).collect();
         let request = http::Request::get(format!("/api/v1/{path}&query={query}")).body(Vec::new());
         let request = request.map_err(|error| fail(error.to_string()))?;
         let text = self.client.request_text(request).await;
@@ -107,7 +107,8 @@ pub fn parse_history_length(text: &str) -> Result<Duration, String> {
     });
     // `3M` is more likely to mean months.
     let minutes = minutes.filter(|minutes| (1..=MAX_DAYS * 1440).contains(minutes));
-    (minutes.filter(|_| !text.ends_with('M')))
+    minutes
+        .filter(|_| !text.ends_with('M'))
         .map(|minutes| Duration::from_secs(minutes * 60))
         .ok_or_else(|| format!("must be a time such as 30m, 12h or 90d, and at most {MAX_DAYS}d"))
 }
@@ -127,9 +128,10 @@ pub fn parse_prometheus_url(text: &str) -> Result<Uri, String> {
 pub fn parse_label(text: &str) -> Result<(String, String), String> {
     let is_name = |name: &str| {
         name.starts_with(|first: char| !first.is_ascii_digit())
-            && (name.chars()).all(|letter| letter.is_ascii_alphanumeric() || letter == '_')
+            && name.chars().all(|letter| letter.is_ascii_alphanumeric() || letter == '_')
     };
     let label = text.split_once('=').filter(|(name, _)| is_name(name));
-    (label.map(|(name, value)| (name.to_owned(), value.trim_matches('"').to_owned())))
+    label
+        .map(|(name, value)| (name.to_owned(), value.trim_matches('"').to_owned()))
         .ok_or_else(|| "must be a label and its value, such as cluster=prod".to_owned())
 }

@@ -85,7 +85,8 @@ pub async fn resolve_protect_settings(
     connection: &Connection,
     request: ProtectRequest<'_>,
 ) -> Result<NamespaceProtection, ClusterError> {
-    let (namespaces, placement) = (request.namespaces, request.placement);
+    let namespaces = request.namespaces;
+    let placement = request.placement;
     let installation = Installation::find(connection).await?;
     let system = installation.namespaced.namespace.clone();
     let flags = installation.read_flags().await?.ok_or_else(|| {
@@ -93,7 +94,8 @@ pub async fn resolve_protect_settings(
             "getvpn is not installed in namespace `{system}`; run `kubectl getvpn install` first, or use --operator-namespace"
         ))
     })?;
-    let (has_agents, group) = (flags.has_node_agents(), request.group.clone());
+    let has_agents = flags.has_node_agents();
+    let group = request.group.clone();
     let group = group.unwrap_or_else(|| GroupName::default_in(&system));
     let group_namespace = get_namespace(connection, &group.namespace).await?;
     let existing =
@@ -122,7 +124,7 @@ pub async fn resolve_protect_settings(
     // The operator checks what this user may not list.
     policies.unreadable.clear();
     let mut spec =
-        (plan.existing.as_ref()).map_or(GetVpnGroupSpec::new(0), |group| group.spec.clone());
+        plan.existing.as_ref().map_or(GetVpnGroupSpec::new(0), |group| group.spec.clone());
     (request.apply_flags)(&mut spec);
     for name in namespaces {
         let object = get_namespace(connection, name).await?;
@@ -138,7 +140,9 @@ pub async fn resolve_protect_settings(
         let members: Vec<GroupMember> =
             connection.with_namespace(name).list(None, "list GroupMembers").await?;
         problems.extend(plan.check_prerequisites(&object.metadata, &members));
-        let encrypts = (members.iter().filter(|it| it.name_any() == DEFAULT_GROUP_MEMBER_NAME))
+        let encrypts = members
+            .iter()
+            .filter(|it| it.name_any() == DEFAULT_GROUP_MEMBER_NAME)
             .any(|it| it.migration().is_none_or(|it| it.step > MigrationStep::InboundOnly));
         if request.is_rehearsal && encrypts {
             problems.push(format!(
@@ -147,9 +151,10 @@ pub async fn resolve_protect_settings(
         } else if !(request.is_rehearsal || encrypts) {
             let found = find_plugin_policies(connection, &policies, &object).await?;
             let announces = spec.flow_announcements.is_some();
-            let remedy = match announces {
-                true => "remove those rules",
-                false => "keep them in effect with --announce-flows",
+            let remedy = if announces {
+                "remove those rules"
+            } else {
+                "keep them in effect with --announce-flows"
             };
             problems.extend(found.without_ignored(&spec).describe_bypass(announces).map(|bypass| {
                 format!("namespace `{name}`: {bypass}; {remedy}, or accept that for each with --ignore-plugin-policy")
@@ -207,9 +212,10 @@ pub async fn find_plugin_policies<'a>(
     namespace: &Namespace,
 ) -> Result<Selecting<'a>, ClusterError> {
     let name = &namespace.name_any();
-    let listed = match policies.policies.is_empty() {
-        true => Ok(Vec::new()),
-        false => connection.with_namespace(name).list(None, "list pods").await,
+    let listed = if policies.policies.is_empty() {
+        Ok(Vec::new())
+    } else {
+        connection.with_namespace(name).list(None, "list pods").await
     };
     let pods: Vec<Pod> = match listed {
         Err(error) if error.is_forbidden() => Vec::new(),
@@ -232,7 +238,8 @@ async fn check_webhooks(
     group_namespace: &Namespace,
     namespaces: &[String],
 ) -> Result<Vec<String>, ClusterError> {
-    let (client, all) = (&connection.client, ListParams::default());
+    let client = &connection.client;
+    let all = ListParams::default();
     let wrap = || ClusterError::wrap_api_error("list admission webhooks");
     let mutating = Api::all(client.clone()).list(&all).await.map_err(wrap())?;
     let validating = Api::all(client.clone()).list(&all).await.map_err(wrap())?;
@@ -243,7 +250,7 @@ async fn check_webhooks(
         group_namespace: &group_namespace.metadata,
         group: &plan.group.name,
     };
-    Ok((namespaces.iter()).flat_map(|name| webhooks.find_cycles(name, control_plane)).collect())
+    Ok(namespaces.iter().flat_map(|name| webhooks.find_cycles(name, control_plane)).collect())
 }
 
 /// Returns an error message if a ResourceQuota would reject pods once they have a sidecar.

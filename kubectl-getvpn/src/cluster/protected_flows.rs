@@ -4,8 +4,8 @@
 use crds::pod::PROBE_PORT;
 use crds::policy::{Action, Direction, GroupPolicy, Rule};
 use crds::v1alpha1::{GetVpnGroup, GroupMember, MemberDirection, SecurityAssociation};
+use operator_core::member_status::policy_coverage::bypass_flow_to_deny_rules;
 use operator_core::migration::networks;
-use operator_core::resources::group_member::policy_coverage::bypass_flow_to_deny_rules;
 use operator_core::resources::{namespace, policy};
 use operator_core::traffic::explain::{Flow, PolicyMatch, find_matching_rule};
 
@@ -222,7 +222,8 @@ mod tests {
     #[test]
     fn member_direction_overrides_group_direction() {
         let mut policy = policy(&[rule("Permit", None, json!([]), json!([]))]);
-        let (mut one, mut other) = (member("10.1.0.1"), member("10.2.0.1"));
+        let mut one = member("10.1.0.1");
+        let mut other = member("10.2.0.1");
         one.direction = MemberDirection::InboundOptional;
         for (group, peer_direction, tested) in [
             (Direction::ReceiveOnly, MemberDirection::Inherit, false),
@@ -255,7 +256,8 @@ mod tests {
     fn skips_flows_bypassed_by_either_member() {
         let policy = policy(&[rule("Permit", None, json!([]), json!([]))]);
         let exception = |text: Value| serde_json::from_value::<Exception>(text).expect("a flow");
-        let (one, mut other) = (member("10.1.0.1"), member("10.2.0.1"));
+        let one = member("10.1.0.1");
+        let mut other = member("10.2.0.1");
         other.bypass = vec![exception(json!({"name": "tcp", "protocol": "TCP"}))];
         let protocol = |from: &MemberUnderTest, to: &MemberUnderTest| {
             find_encrypted_flow(&policy, from, to).map(|flow| flow.protocol)

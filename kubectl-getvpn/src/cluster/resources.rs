@@ -8,7 +8,8 @@ use crds::v1alpha1::{GetVpnGroup, GroupMember};
 use k8s_openapi::api::core::v1::Pod;
 use kube::ResourceExt;
 use kube::api::ListParams;
-use operator_core::objects::list_utils::{array_items, sorted_unique};
+use operator_core::objects::conditions::{CONDITION_READY, find_condition};
+use operator_core::objects::list_utils::sorted_unique;
 use operator_core::resources::group_member::pods::group_members_for_pod;
 use operator_core::resources::group_sharing::GroupKey;
 use operator_core::resources::pod_selection::SelectorIndex;
@@ -80,12 +81,6 @@ pub(crate) fn to_json(object: &impl Serialize) -> Value {
     serde_json::to_value(object).unwrap_or_default()
 }
 
-/// Returns the status of an object's condition, or `Unknown` if the condition is not set yet.
-pub fn condition_status<'a>(object: &'a Value, kind: &str) -> &'a str {
-    let found = array_items(&object["status"]["conditions"]).find(|it| it["type"] == kind);
-    found.and_then(|it| it["status"].as_str()).unwrap_or("Unknown")
-}
-
 /// Fetches a group by name. Fails with a usage error if the group does not exist.
 pub async fn get_group(connection: &Connection, name: &str) -> Result<GetVpnGroup, ClusterError> {
     let fallback_hint = "`kubectl getvpn groups -A` lists all groups";
@@ -115,25 +110,36 @@ pub async fn fetch_group_rows(
 ) -> Result<Vec<Value>, ClusterError> {
     let groups = list_groups(connection, name).await?;
     let members = match name.and(groups.first()) {
-        Some(group) => Some(fetch_group_member_conditions(connection, group).await),
+        Some(group) => Some(fetch_group_members(connection, group).await),
         None => None,
     };
-    Ok(groups
-        .iter()
-        .map(|group| {
-            let mut row = to_json(group);
-            match &members {
-                Some(Ok(members)) => row["groupMembers"] = members.clone(),
-                Some(Err(error)) => row["groupMembersError"] = describe_api_error(error).into(),
-                None => {}
-            }
-            row["ready"] = condition_status(&row, "Ready").into();
-            let ids = group.status.as_ref();
-            let ids = ids.and_then(|status| status.sender_ids.as_ref());
-            row["senderIDsLeft"] = ids.map(|ids| ids.capacity.saturating_sub(ids.used)).into();
-            row
+    Ok(groups.iter().map(|group| build_group_row(connection, group, members.as_ref())).collect())
+}
+
+pub fn build_group_row(
+    connection: &Connection,
+    group: &GetVpnGroup,
+    members: Option<&kube::Result<Vec<GroupMember>>>,
+) -> Value {
+    let mut row = to_json(group);
+    let summarize = |object: &GroupMember| {
+        json!({
+            "kind": "GroupMember",
+            "metadata": {"name": member::namespace_relative_name(connection, object)},
+            "status": {"conditions": object.status.as_ref().map(|status| &status.conditions)},
         })
-        .collect())
+    };
+    match members {
+        Some(Ok(members)) => row["groupMembers"] = members.iter().map(summarize).collect(),
+        Some(Err(error)) => row["groupMembersError"] = describe_api_error(error).into(),
+        None => {}
+    }
+    let status = group.status.as_ref();
+    let ready = status.and_then(|status| find_condition(&status.conditions, CONDITION_READY));
+    row["ready"] = ready.map_or("Unknown", |ready| &ready.status).into();
+    let ids = status.and_then(|status| status.sender_ids.as_ref());
+    row["senderIDsLeft"] = ids.map(|ids| ids.capacity.saturating_sub(ids.used)).into();
+    row
 }
 
 /// Makes a group's JSON suitable for `kubectl apply`. Removes the fields that this plugin or the
@@ -168,11 +174,12 @@ pub(super) fn remove_fields(object: &mut Value, pointer: &str, names: &[&str]) {
 ///
 /// GroupMembers outside the current namespace are named `NAMESPACE/NAME`. If RBAC forbids access to
 /// their namespace, it is skipped with a note on stderr.
-async fn fetch_group_member_conditions(
+pub async fn fetch_group_members(
     connection: &Connection,
     group: &GetVpnGroup,
-) -> kube::Result<Value> {
-    let (key, mut reports) = (GroupKey::from_group(group), Vec::new());
+) -> kube::Result<Vec<GroupMember>> {
+    let key = GroupKey::from_group(group);
+    let mut found = Vec::new();
     let shared = group.status.iter().flat_map(|it| &it.namespaces).flatten();
     for namespace in sorted_unique(shared.chain([&connection.namespace])) {
         let api = connection.with_namespace(namespace).namespaced_api::<GroupMember>();
@@ -186,16 +193,9 @@ async fn fetch_group_member_conditions(
             }
             result => result?,
         };
-        for object in members.iter().filter(|it| GroupKey::from_member(it) == key) {
-            let conditions = object.status.as_ref().map(|status| &status.conditions);
-            reports.push(json!({
-                "kind": "GroupMember",
-                "metadata": {"name": member::namespace_relative_name(connection, object)},
-                "status": {"conditions": conditions},
-            }));
-        }
+        found.extend(members.into_iter().filter(|member| GroupKey::from_member(member) == key));
     }
-    Ok(reports.into())
+    Ok(found)
 }
 
 /// Returns one table row per registered member. Fails if [`list_groups`] fails.
@@ -251,7 +251,8 @@ async fn fetch_rows_from_key_servers<T: Serialize>(
         if name.is_none() && group.spec.external_key_servers.is_some() {
             continue;
         }
-        let (group_name, namespace) = (group.name_any(), group.namespace().unwrap_or_default());
+        let group_name = group.name_any();
+        let namespace = group.namespace().unwrap_or_default();
         let response =
             match KeyServerClients::connect(&connection.with_namespace(&namespace), &group).await {
                 Ok(servers) => {

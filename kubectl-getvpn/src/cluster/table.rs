@@ -197,14 +197,14 @@ pub(crate) fn format_cell(object: &Value, pointer: &str) -> String {
         Some(Value::String(text)) => text.split_whitespace().collect::<Vec<_>>().join(" "),
         Some(Value::Array(items)) if items.is_empty() => "-".to_owned(),
         Some(Value::Array(items)) => {
-            Vec::from_iter(items.iter().map(|it| format_cell(it, ""))).join(",")
+            items.iter().map(|it| format_cell(it, "")).collect::<Vec<_>>().join(",")
         }
         Some(Value::Object(fields)) if fields.is_empty() => "-".to_owned(),
         Some(Value::Object(fields)) => {
             let pairs = fields
                 .iter()
                 .map(|(key, it)| format!("{}={}", key.escape_debug(), format_cell(it, "")));
-            Vec::from_iter(pairs).join(",")
+            pairs.collect::<Vec<_>>().join(",")
         }
         Some(other) => other.to_string(),
     }
@@ -234,6 +234,11 @@ pub fn format_json_value(value: &Value) -> String {
     }
 }
 
+/// Formats `value` as a table's cell would.
+pub fn format_value(value: &impl serde::Serialize) -> String {
+    format_json_value(&serde_json::json!(value))
+}
+
 /// Formats the time elapsed since `time` with [`format_duration`].
 pub fn format_age(time: &Time) -> String {
     let then = u64::try_from(time.0.as_second()).unwrap_or(0);
@@ -243,7 +248,9 @@ pub fn format_age(time: &Time) -> String {
 /// Formats a duration using its two largest units, such as `2h5m` or `3d4h`.
 pub fn format_duration(milliseconds: u64) -> String {
     let seconds = milliseconds / 1000;
-    let (minutes, hours, days) = (seconds / 60, seconds / 3600, seconds / 86_400);
+    let minutes = seconds / 60;
+    let hours = seconds / 3600;
+    let days = seconds / 86_400;
     match (days, hours, minutes) {
         (0, 0, 0) => format!("{seconds}s"),
         (0, 0, _) => format!("{minutes}m{}s", seconds % 60),

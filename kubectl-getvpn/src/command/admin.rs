@@ -95,9 +95,8 @@ pub(super) async fn recover(
     force: bool,
 ) -> Result<ExitCode, CommandError> {
     let statuses = servers.fetch_statuses().await;
-    let responding = Vec::from_iter(
-        statuses.iter().filter_map(|(name, status)| Some((name, status.as_ref().ok()?))),
-    );
+    let responding: Vec<_> =
+        statuses.iter().filter_map(|(name, status)| Some((name, status.as_ref().ok()?))).collect();
     let newest =
         responding.iter().max_by_key(|(_, it)| (it.role == ServerRole::Primary, it.applied_index));
     let Some((survivor, _)) = newest else {

@@ -27,8 +27,9 @@ use std::net::SocketAddr;
 use std::process::ExitCode;
 
 use crds::admin::request::RekeyRequest;
-use crds::v1alpha1::GroupMember;
+use crds::v1alpha1::{GetVpnGroup, GroupMember};
 use k8s_openapi::api::core::v1::Service;
+use kube::api::ListParams;
 use operator_core::objects::list_utils::sorted_unique;
 use operator_core::objects::names;
 use operator_core::pods::member_configuration::external_key_servers;
@@ -98,14 +99,31 @@ fn with_session(
             connection: Connection::open(arguments).await?,
             output: arguments.output,
         };
-        let result = command(&session).await;
-        result.map_err(|failure| match failure {
-            CommandError::Cluster(error) => {
-                error.with_server_url(&session.connection.server).into()
+        let connection = &session.connection;
+        match command(&session).await {
+            Err(CommandError::Cluster(ClusterError::Api { source, .. }))
+                if is_not_found(&source) && lacks_resource_definitions(connection).await =>
+            {
+                Err(ClusterError::NotInstalled(connection.server.clone()).into())
             }
-            other => other,
-        })
+            Err(CommandError::Cluster(error)) => {
+                Err(error.with_server_url(&connection.server).into())
+            }
+            result => result,
+        }
     })
+}
+
+fn is_not_found(error: &kube::Error) -> bool {
+    matches!(error, kube::Error::Api(status) if status.code == 404)
+}
+
+async fn lacks_resource_definitions(connection: &Connection) -> bool {
+    let groups = connection.namespaced_api::<GetVpnGroup>();
+    groups
+        .list_metadata(&ListParams::default().limit(1))
+        .await
+        .is_err_and(|error| is_not_found(&error))
 }
 
 /// Asks on standard error, and fails unless the user agrees.

@@ -22,7 +22,8 @@ pub(super) fn run(
     directory: Option<&Path>,
     addresses: &MigrationAddresses,
 ) -> Result<ExitCode, LabError> {
-    let (mut names, mut texts) = (Vec::new(), Vec::new());
+    let mut names = Vec::new();
+    let mut texts = Vec::new();
     for file in files {
         let bytes = text::read_bytes(file).map_err(LabError::wrap_file_error("read", file))?;
         names.push(file.display().to_string());

@@ -105,12 +105,13 @@ fn dispatch(command: LabCommand, output: OutputFormat) -> Result<ExitCode, LabEr
                 try_println!("healed");
                 return Ok(ExitCode::SUCCESS);
             }
-            let remedy = match lab.source == Path::new("") {
-                true => "`kubectl getvpn lab down` and `lab up`".to_owned(),
-                false => format!(
+            let remedy = if lab.source == Path::new("") {
+                "`kubectl getvpn lab down` and `lab up`".to_owned()
+            } else {
+                format!(
                     "`kubectl getvpn lab apply -f {}`",
                     runtime::standard_output::shell_quote(&lab.source)
-                ),
+                )
             };
             try_println!(
                 "the nodes are running, but the key servers have lost their data for {}. Recreate it with {remedy}",
@@ -173,7 +174,7 @@ fn require_at_most_one_lab(
     if labs.len() < 2 {
         return Ok(labs.pop());
     }
-    let names = Vec::from_iter(labs.iter().map(LabName::as_str)).join(", ");
+    let names = labs.iter().map(LabName::as_str).collect::<Vec<_>>().join(", ");
     let message = format!("several labs are up ({names}): choose one with {options}");
     Err(LabError::Usage(message))
 }

@@ -78,7 +78,9 @@ impl RekeyProgress {
 
     /// Prints the result. Returns exit code 3 if acknowledgements were expected and none arrived.
     pub(super) fn print_result(&self) -> Result<ExitCode, LabError> {
-        let (group, members, confirmed) = (&self.group, self.accepted.members, self.confirmed);
+        let group = &self.group;
+        let members = self.accepted.members;
+        let confirmed = self.confirmed;
         try_println!("{confirmed} of {members} members confirmed the new keys");
         if members == 0 {
             runtime::print_error!(

@@ -120,9 +120,11 @@ fn print_written(written: Written) -> Result<(), CommandError> {
 }
 
 fn print_expiry_times(site: &Site, output: OutputFormat) -> Result<(), CommandError> {
-    let (now, mut rows) = (runtime::clock::since_epoch().as_secs().cast_signed(), Vec::new());
+    let now = runtime::clock::since_epoch().as_secs().cast_signed();
+    let mut rows = Vec::new();
     for (name, time) in site.list_expiry_times()? {
-        let (date, days) = (format_date(time), (time - now).div_euclid(86_400));
+        let date = format_date(time);
+        let days = (time - now).div_euclid(86_400);
         if days < EXPIRY_WARNING_DAYS {
             runtime::print_error!(
                 "warning: renew the certificate of {name}, which is valid until {date}"
@@ -139,17 +141,20 @@ fn print_expiry_times(site: &Site, output: OutputFormat) -> Result<(), CommandEr
 async fn print_status(site: &Site, output: OutputFormat) -> Result<ExitCode, CommandError> {
     let statuses = site.connect()?.fetch_statuses().await;
     let installed = site.fetch_installed_certificates()?;
-    let rows = Vec::from_iter(statuses.iter().map(|(name, status)| {
-        let mut row = match status {
-            Ok(status) => to_json(status),
-            Err(error) => json!({"name": name, "role": "NoAnswer", "error": error.to_string()}),
-        };
-        if let Some(Some(certificate)) = installed.get(name) {
-            row["files"] = if certificate.is_current { "current" } else { "outdated" }.into();
-            row["certificateExpires"] = format_date(certificate.expiry).into();
-        }
-        row
-    }));
+    let rows: Vec<_> = statuses
+        .iter()
+        .map(|(name, status)| {
+            let mut row = match status {
+                Ok(status) => to_json(status),
+                Err(error) => json!({"name": name, "role": "NoAnswer", "error": error.to_string()}),
+            };
+            if let Some(Some(certificate)) = installed.get(name) {
+                row["files"] = if certificate.is_current { "current" } else { "outdated" }.into();
+                row["certificateExpires"] = format_date(certificate.expiry).into();
+            }
+            row
+        })
+        .collect();
     try_print!("{}", render(output, &rows, KEY_SERVER_COLUMNS));
     let responding = statuses.iter().filter_map(|(_, status)| status.as_ref().ok());
     if let Some(newest) =
@@ -161,7 +166,7 @@ async fn print_status(site: &Site, output: OutputFormat) -> Result<ExitCode, Com
             row["keysLeft"] = group.keys_left_ms.map(format_duration).into();
             row
         });
-        try_print!("\n{}", render(output, &Vec::from_iter(rows), GROUP_COLUMNS));
+        try_print!("\n{}", render(output, &rows.collect::<Vec<_>>(), GROUP_COLUMNS));
     }
     print_expiry_times(site, output)?;
     Ok(exit_code_for_checks(

@@ -90,10 +90,11 @@ fn describe_unknown_sender(
     query: &PacketQuery,
 ) -> String {
     let groups = receiver.resolve_policies_for_peer(sender);
-    let policies = Vec::from_iter(groups.iter().map(|(_, policy)| policy));
-    let verdict = match policies.is_empty() {
-        true => "that member's rules decide".to_owned(),
-        false => describe_packet_verdict(&policies, &[], query),
+    let policies: Vec<_> = groups.iter().map(|(_, policy)| policy).collect();
+    let verdict = if policies.is_empty() {
+        "that member's rules decide".to_owned()
+    } else {
+        describe_packet_verdict(&policies, &[], query)
     };
     format!(
         "{} is not a pod or a joined host. If it is a member with a gm.yaml, or behind one: {verdict}. Otherwise it goes unencrypted",
@@ -118,7 +119,8 @@ pub(crate) fn explain_packet_between(
         describe_packet_verdict(&policies, &members, query)
     }];
     for (member, policy) in &sender.groups {
-        let (group, rules) = (GroupKey::from_member(member), rules_in_order(policy));
+        let group = GroupKey::from_member(member);
+        let rules = rules_in_order(policy);
         if !receiver.is_in_group(group) && rules.iter().any(|(_, it)| it.is_between_members()) {
             sentences.push(format!("The receiver is not a member of group {group}"));
         }

@@ -59,16 +59,6 @@ impl PacketQuery {
         )))
     }
 
-    /// Returns the reply packet, with addresses and ports swapped.
-    pub(super) fn reverse(&self) -> Self {
-        Self {
-            source: self.destination,
-            destination: self.source,
-            ports: self.ports.map(|(from, to)| (to, from)),
-            ..*self
-        }
-    }
-
     /// Returns whether the packet could be registration or rekey traffic. Its protocol must be UDP
     /// or unspecified, and one of its ports must be in `ports`.
     pub(super) fn may_be_registration_or_rekey(&self, ports: [u16; 2]) -> bool {

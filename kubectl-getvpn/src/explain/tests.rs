@@ -1,3 +1,5 @@
+mod firewall;
+
 use std::path::PathBuf;
 
 use super::*;
@@ -162,7 +164,8 @@ fn pod_to_pod_explanation_uses_groups_of_both_endpoints() {
         "ingress is not a member pod, so it goes unencrypted"
     );
 
-    let (web, other) = (end("web", "a", ""), end("other", "b", ""));
+    let web = end("web", "a", "");
+    let other = end("other", "b", "");
     let vm = PacketEndpoint { is_unknown: true, ..outsider.clone() };
     let text = explain_packet_between(&vm, &web, &query);
     assert!(text.contains("gm.yaml, or behind one: rule `all` of `wan` encrypts it"), "{text}");

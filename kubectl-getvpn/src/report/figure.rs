@@ -42,7 +42,7 @@ struct Label {
 impl Label {
     fn new(text: [String; 2], padding: f64) -> Self {
         // Names often differ only at one end, so cut the middle.
-        let text = text.map(|it| match Vec::from_iter(it.chars()) {
+        let text = text.map(|it| match it.chars().collect::<Vec<_>>() {
             all if all.len() > MAX_LABEL_CHARS => all[..MAX_LABEL_CHARS / 2]
                 .iter()
                 .chain(&['…'])
@@ -79,11 +79,9 @@ impl Line {
                 it[0].y.midpoint(it[1].y)
             )
         });
-        let (end, angle) = (
-            format!("{:.0} {:.0}", last.x, last.y),
-            (last.y - before.y).atan2(last.x - before.x).to_degrees(),
-        );
-        let path = format!("M{:.0} {:.0}{}L{end}", first.x, first.y, String::from_iter(curves));
+        let end = format!("{:.0} {:.0}", last.x, last.y);
+        let angle = (last.y - before.y).atan2(last.x - before.x).to_degrees();
+        let path = format!("M{:.0} {:.0}{}L{end}", first.x, first.y, curves.collect::<String>());
         Some(Self { class, label, path, arrow: format!("translate({end}) rotate({angle:.0})") })
     }
 }
@@ -113,7 +111,7 @@ pub(super) fn draw_all(traffic: &Traffic) -> (Option<Figure>, Vec<Figure>) {
     between.retain(|it| it.ends[0] != it.ends[1] || it.class != Class::Encrypted);
     let details = namespaces.into_iter().filter_map(|namespace| {
         let own = links.iter().filter(|link| link.ends.iter().any(|it| it.namespace == *namespace));
-        draw(&format!("Namespace {namespace}"), &Vec::from_iter(own.cloned()), &traffic.members)
+        draw(&format!("Namespace {namespace}"), &own.cloned().collect::<Vec<_>>(), &traffic.members)
     });
     let title = "Namespaces, whose workloads are at the end of the report";
     (
@@ -143,10 +141,9 @@ fn lay_out(links: &[Link], members: &BTreeSet<Party>, rankdir: RankDir) -> Optio
     let node_label = |it: &Party| Label::new([it.prefix(), it.name.clone()], 28.0);
     let link_label =
         |it: &Link| Label::new([it.class.word().to_owned(), format_bytes(it.bytes)], 6.0);
-    let (ids, mut graph) = (
-        identify_parties(links),
-        Graph::with_options(GraphOptions { multigraph: true, ..GraphOptions::default() }),
-    );
+    let ids = identify_parties(links);
+    let mut graph =
+        Graph::with_options(GraphOptions { multigraph: true, ..GraphOptions::default() });
     for (party, id) in &ids {
         graph.set_node(
             id,
@@ -178,7 +175,9 @@ fn lay_out(links: &[Link], members: &BTreeSet<Party>, rankdir: RankDir) -> Optio
             ..LayoutOptions::default()
         }),
     );
-    let (mut nodes, mut lines, mut corners) = (Vec::new(), Vec::new(), Vec::new());
+    let mut nodes = Vec::new();
+    let mut lines = Vec::new();
+    let mut corners = Vec::new();
     for (party, id) in &ids {
         let placed = graph.node(id)?;
         nodes.push((node_label(party).at(placed.x, placed.y)?, members.contains(party)));

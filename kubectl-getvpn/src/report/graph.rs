@@ -74,8 +74,8 @@ pub(super) fn build_links<'a>(
         let sum = sums.entry(([&edge.client, &edge.server].map(&group), class)).or_default();
         *sum = edge.bytes.saturating_add(*sum);
     }
-    let mut links =
-        Vec::from_iter(sums.into_iter().map(|((ends, class), bytes)| Link { ends, class, bytes }));
+    let mut links: Vec<_> =
+        sums.into_iter().map(|((ends, class), bytes)| Link { ends, class, bytes }).collect();
     links.sort_by_key(|it| (it.class, Reverse(it.bytes)));
     links
 }
@@ -92,10 +92,9 @@ pub(crate) fn to_dot(traffic: &Traffic) -> String {
     let escape =
         |text: String| text.replace('\\', "\\\\").replace('&', "&amp;").replace('"', "&quot;");
     let links = build_links(&traffic.edges, Party::clone);
-    let (ids, mut text) = (
-        identify_parties(&links),
-        format!("digraph edges {{\n  rankdir=LR; label=\"{}\";\n", traffic.judgement.headline()),
-    );
+    let ids = identify_parties(&links);
+    let mut text =
+        format!("digraph edges {{\n  rankdir=LR; label=\"{}\";\n", traffic.judgement.headline());
     for (party, id) in &ids {
         let style = if traffic.members.contains(party) { "solid" } else { "dashed,rounded" };
         let _ = writeln!(
@@ -106,8 +105,8 @@ pub(crate) fn to_dot(traffic: &Traffic) -> String {
     }
     for Link { ends: [from, to], class, bytes } in &links {
         let style = if *class == Class::Encrypted { "solid" } else { "dashed" };
-        let (label, colour) =
-            (format!("{} {}", class.word(), format_bytes(*bytes)), class.colour());
+        let label = format!("{} {}", class.word(), format_bytes(*bytes));
+        let colour = class.colour();
         let _ = writeln!(
             text,
             "  {} -> {} [label=\"{label}\", style={style}, color=\"{colour}\"];",
@@ -126,16 +125,14 @@ pub(crate) fn to_mermaid(traffic: &Traffic) -> String {
         }
     };
     let links = build_links(&traffic.edges, Party::clone);
-    let (ids, mut text) = (
-        identify_parties(&links),
-        format!("---\ntitle: \"{}\"\n---\nflowchart LR\n", traffic.judgement.headline()),
-    );
+    let ids = identify_parties(&links);
+    let mut text = format!("---\ntitle: \"{}\"\n---\nflowchart LR\n", traffic.judgement.headline());
     for (party, id) in &ids {
         let (open, close) = if traffic.members.contains(party) { ("[", "]") } else { ("([", "])") };
         let _ = writeln!(
             text,
             "  {id}{open}\"{}\"{close}",
-            String::from_iter(party.to_string().chars().map(escape))
+            party.to_string().chars().map(escape).collect::<String>()
         );
     }
     for Link { ends: [from, to], class, bytes } in &links {

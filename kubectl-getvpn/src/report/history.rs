@@ -98,14 +98,14 @@ fn to_answer(worst: Option<State>) -> Answer {
 }
 
 fn namespace_of(series: &Series) -> String {
-    to_single_line((series.metric.get("workload_namespace")).map_or("", String::as_str))
+    to_single_line(series.metric.get("workload_namespace").map_or("", String::as_str))
 }
 
 fn format_duration(seconds: i64) -> String {
     let minutes = seconds / 60;
     let parts = [(minutes / 1440, "d"), (minutes / 60 % 24, "h"), (minutes % 60, "m")];
     let parts = parts.into_iter().filter(|(count, _)| *count > 0);
-    let text = String::from_iter(parts.map(|(count, unit)| format!("{count}{unit}")));
+    let text: String = parts.map(|(count, unit)| format!("{count}{unit}")).collect();
     if text.is_empty() { "-".to_owned() } else { text }
 }
 
@@ -122,11 +122,14 @@ impl History {
         length: Duration,
     ) -> Result<Self, ClusterError> {
         let seconds = length.as_secs().cast_signed();
-        let end = super::now();
+        // Long-term stores align a range query to its step, which would leave a gap at the end.
+        let end = super::now() / STEP_SECONDS * STEP_SECONDS;
         let start = end - seconds;
-        let mut namespaces = BTreeMap::from_iter(expected.map(|name| (name, Timeline::default())));
+        let mut namespaces: BTreeMap<_, _> =
+            expected.map(|name| (name, Timeline::default())).collect();
         let labels = labels.iter();
-        let labels = Vec::from_iter(labels.map(|(name, value)| format!("{name}={}", json!(value))));
+        let labels: Vec<_> =
+            labels.map(|(name, value)| format!("{name}={}", json!(value))).collect();
         let select = |metric: &str| format!("getvpn_operator_{metric}{{{}}}", labels.join(","));
 
         let verdicts = format!(
@@ -165,7 +168,7 @@ impl History {
                 let value: f64 = series.value.as_ref()?.1.parse().ok()?;
                 Some((namespace_of(series), value as i64))
             });
-            Ok::<_, ClusterError>(BTreeMap::from_iter(values))
+            Ok::<_, ClusterError>(values.collect::<BTreeMap<_, _>>())
         };
         let border = total("sum", "increase", "border_bytes_total").await?;
         let missing = total("max", "max_over_time", "missing_members").await?;
@@ -235,14 +238,14 @@ impl History {
                 "seconds": Value::from_iter(seconds),
                 "borderBytes": timeline.border_bytes,
                 "mostMissingMembers": timeline.most_missing,
-                "periods": Value::from_iter(periods),
+                "periods": periods.collect::<Value>(),
             })
         });
         json!({
             "answer": self.answer(),
             "sinceTime": format_time(self.start),
             "untilTime": format_time(self.end),
-            "namespaces": Value::from_iter(namespaces),
+            "namespaces": namespaces.collect::<Value>(),
         })
     }
 }

@@ -6,9 +6,9 @@ use crds::v1alpha1::{Action, FailureMode, GetVpnGroup, GroupMember, Preset, Secu
 use k8s_openapi::api::core::v1::Pod;
 use kube::ResourceExt;
 use operator_core::link;
+use operator_core::member_status::node_limitations;
 use operator_core::objects::labels;
 use operator_core::objects::list_utils::{array_items, sorted_unique};
-use operator_core::resources::group_member::node_limitations;
 use operator_core::resources::group_member::pods::{is_finished, runs_member};
 use operator_core::resources::group_sharing::GroupKey;
 use operator_core::traffic::edges::{bypass_label, deny_rule_label, preset_label};
@@ -68,8 +68,8 @@ pub(super) async fn fetch(connection: &Connection, members: &[GroupMember]) -> V
     );
     let is_covered = |name: &str| connection.all_namespaces || name == connection.namespace;
     let pods = connection.list::<Pod>(None, "list pods").await;
-    let (mut exceptions, mut key_sections) =
-        (list_member_exceptions(members), keys::Sections::new());
+    let mut exceptions = list_member_exceptions(members);
+    let mut key_sections = keys::Sections::new();
     let mut programs = vec![("kubectl-getvpn".to_owned(), runtime::version::number().to_owned())];
     programs.extend(pods.iter().flatten().filter_map(describe_image));
     for key in sorted_unique(members.iter().map(GroupKey::from_member)) {
@@ -95,18 +95,22 @@ pub(super) async fn fetch(connection: &Connection, members: &[GroupMember]) -> V
         };
         let name = key.to_string();
         links.rows.extend(link::list(&group).iter().map(|status| {
-            let (link, step, since) = (&status.link, status.progress.step, &status.since_time);
+            let link = &status.link;
+            let step = status.progress.step;
+            let since = &status.since_time;
             json!([name, link.name, link.networks, status.reason, step, since])
         }));
         for status in group.status.iter() {
             let enforced = status.enforcement.iter();
             let enforced = enforced.filter(|entry| is_covered(&entry.namespace));
-            (enforcement.rows)
+            enforcement
+                .rows
                 .extend(enforced.map(|entry| json!([entry.namespace, name, entry.since_time])));
             let lapses = status.interruptions.iter();
             let lapses = lapses.filter(|entry| is_covered(&entry.namespace));
             interruptions.rows.extend(lapses.map(|entry| {
-                let (start, end) = (&entry.start_time, &entry.end_time);
+                let start = &entry.start_time;
+                let end = &entry.end_time;
                 json!([entry.namespace, name, entry.reason, start, end])
             }));
         }
@@ -124,13 +128,13 @@ pub(super) async fn fetch(connection: &Connection, members: &[GroupMember]) -> V
             }));
         }
         key_sections.add_group(&connection, &group).await;
-        let status = to_json(&group.status);
-        programs.extend(
-            array_items(&status["keyServers"]["peers"])
-                .map(|it| (format!("key servers of {key}"), format_cell(it, "/version"))),
-        );
+        let servers = group.status.iter().flat_map(|status| &status.key_servers);
+        for peer in servers.flat_map(|servers| &servers.peers) {
+            let version = peer.version.as_deref().unwrap_or("-");
+            programs.push((format!("key servers of {key}"), version.to_owned()));
+        }
         let own = members.iter().filter(|member| GroupKey::from_member(member) == key);
-        let mut reported = Vec::from_iter(own.flat_map(list_member_versions));
+        let mut reported: Vec<_> = own.flat_map(list_member_versions).collect();
         // Only key servers know the members that send no counts, and they know no version.
         if reported.is_empty() {
             let rows = resources::fetch_member_rows(&connection, Some(key.name)).await;
@@ -138,7 +142,7 @@ pub(super) async fn fetch(connection: &Connection, members: &[GroupMember]) -> V
             reported.extend(rows.map(|row| format_cell(&row, "/version")));
         }
         let program = format!("members of {key}");
-        programs.extend((reported.into_iter()).map(|version| (program.clone(), version)));
+        programs.extend(reported.into_iter().map(|version| (program.clone(), version)));
     }
     programs.sort();
     versions.rows =
@@ -206,7 +210,8 @@ fn list_namespaces(members: &[GroupMember], pods: Result<Vec<Pod>, ClusterError>
         columns,
         "A namespace is covered if all its pods except key servers are members. Members accept only encrypted traffic from each other at the step Bidirectional.",
     );
-    let (pods, mut namespaces) = (section.accept(pods), BTreeMap::<_, ([usize; 2], Vec<_>)>::new());
+    let pods = section.accept(pods);
+    let mut namespaces = BTreeMap::<_, ([usize; 2], Vec<_>)>::new();
     let is_application = |pod: &&Pod| {
         let role = labels::get(&pod.metadata, labels::ROLE_LABEL);
         !is_finished(pod) && role != Some(labels::ROLE_KEY_SERVER)
@@ -244,8 +249,8 @@ fn list_member_exceptions(members: &[GroupMember]) -> Section {
         let mut add = |field, label, matches| {
             places.entry((field, label, matches)).or_default().push(namespaced_name(member))
         };
-        let (spec, fail_closed) =
-            (&member.spec, member.spec.fail_closed.clone().unwrap_or_default());
+        let spec = &member.spec;
+        let fail_closed = member.spec.fail_closed.clone().unwrap_or_default();
         for it in &spec.bypass {
             add("spec.bypass", bypass_label("bypass", &it.name), describe_fields(it));
         }
@@ -300,18 +305,21 @@ fn describe_fields(value: &impl Serialize) -> String {
         .into_iter()
         .flatten()
         .filter(|(key, _)| !["name", "action"].contains(&key.as_str()));
-    Vec::from_iter(fields.map(|(key, it)| format!("{key} {}", format_cell(it, "")))).join(", ")
+    fields.map(|(key, it)| format!("{key} {}", format_cell(it, ""))).collect::<Vec<_>>().join(", ")
 }
 
 fn list_algorithms(group: &GetVpnGroup, associations: &[SecurityAssociation]) -> Vec<Value> {
-    let (name, spec, mut rows) = (namespaced_name(group), to_json(&group.spec), Vec::new());
+    let name = namespaced_name(group);
+    let spec = to_json(&group.spec);
+    let mut rows = Vec::new();
     if group.spec.external_key_servers.is_some() {
         return vec![json!([name, "all", "chosen by the external key servers"])];
     }
     for it in associations {
-        let pending = match keying::is_in_policy(it, &to_json(&group.status)) {
-            true => "",
-            false => " (this keying is not in effect yet)",
+        let pending = if keying::is_in_policy(it, group.status.as_ref()) {
+            ""
+        } else {
+            " (this keying is not in effect yet)"
         };
         let algorithm = format!(
             "{}{pending}, anti-replay {}",

@@ -56,7 +56,8 @@ impl Sections {
     }
 
     pub(super) async fn add_group(&mut self, connection: &Connection, group: &GetVpnGroup) {
-        let (name, status) = (namespaced_name(group), to_json(&group.status));
+        let name = namespaced_name(group);
+        let status = to_json(&group.status);
         if let Some(key) = status.get("signingKey") {
             let created = key["createdTime"]
                 .as_str()
@@ -71,8 +72,8 @@ impl Sections {
             ));
         }
         let response = async {
-            let (servers, group) =
-                (KeyServerClients::connect(connection, group).await?, group.name_any());
+            let servers = KeyServerClients::connect(connection, group).await?;
+            let group = group.name_any();
             servers
                 .request(async |it| Ok((it.group(&group).await?, it.evicted(&group).await?)))
                 .await

@@ -9,6 +9,7 @@ use crds::v1alpha1::{Edge, GroupMember, Keying, PeerKind, Relation};
 use kube::ResourceExt;
 use operator_core::link::is_over_link;
 use operator_core::objects::list_utils::counted;
+use operator_core::objects::list_utils::join_truncated;
 use operator_core::traffic::drops::DropKind;
 use operator_core::traffic::edges::is_preset_label;
 use operator_core::traffic::verdict::{
@@ -156,9 +157,10 @@ impl Conversation {
 }
 
 pub(crate) fn describe_reason(treatment: Treatment, exceptions: &BTreeSet<String>) -> String {
-    match treatment == Treatment::Exception && !exceptions.is_empty() {
-        true => Vec::from_iter(exceptions.iter().map(|label| to_single_line(label))).join(", "),
-        false => describe_treatment(treatment).to_owned(),
+    if treatment == Treatment::Exception && !exceptions.is_empty() {
+        exceptions.iter().map(|label| to_single_line(label)).collect::<Vec<_>>().join(", ")
+    } else {
+        describe_treatment(treatment).to_owned()
     }
 }
 
@@ -311,9 +313,18 @@ impl Traffic {
     }
 
     pub(crate) fn describe_exclusions(&self) -> Option<String> {
-        let exclusions = Vec::from_iter(self.judgement.exclusions.iter().map(String::as_str));
+        let exclusions: Vec<_> = self.judgement.exclusions.iter().map(String::as_str).collect();
         (!exclusions.is_empty())
             .then(|| format!("Out of scope, and not encrypted: {}.", exclusions.join("; ")))
+    }
+
+    /// Names the first conversations across the border.
+    pub(crate) fn describe_border(&self) -> Option<String> {
+        let border = self.edges.iter().filter(|edge| edge.crosses_border());
+        let names: BTreeSet<_> =
+            border.map(|edge| format!("{} to {}", edge.client, edge.server)).collect();
+        let names = join_truncated(names)?;
+        Some(format!("Across the border, and not encrypted: {names}. `report` has the remedies."))
     }
 
     /// Lists the conversations across the border, with the [`Self::BORDER_COLUMNS`].
@@ -335,10 +346,8 @@ impl Traffic {
         }
         let [encrypted, plaintext] =
             [Verdict::Encrypted, Verdict::Plaintext].map(|it| self.bytes(it));
-        let (total, members) = (
-            encrypted.saturating_add(plaintext),
-            counted(self.judgement.reporting_members, "member", "members"),
-        );
+        let total = encrypted.saturating_add(plaintext);
+        let members = counted(self.judgement.reporting_members, "member", "members");
         // Rounds down, so that 100 % is exact.
         let share = match (i128::from(encrypted) * 1000).checked_div(total.into()) {
             Some(it) => {
@@ -407,11 +416,13 @@ impl Traffic {
         let mut object = self.summary();
         object[key] = json!(self.edges);
         let border = self.edges.iter().filter(|edge| edge.crosses_border());
-        object["border"] = Value::from_iter(border.map(|edge| {
-            let mut item = json!(edge);
-            item["remedy"] = json!(edge.describe_remedy(&self.members));
-            item
-        }));
+        object["border"] = border
+            .map(|edge| {
+                let mut item = json!(edge);
+                item["remedy"] = json!(edge.describe_remedy(&self.members));
+                item
+            })
+            .collect::<Value>();
         object
     }
 }

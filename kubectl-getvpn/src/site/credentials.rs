@@ -43,12 +43,13 @@ impl Site {
         &mut self,
         resources: &ValidatedManifests,
     ) -> Result<Written, ClusterError> {
-        let mut notes = BTreeSet::from_iter(self.describe_unlisted_gateways(resources));
+        let mut notes: BTreeSet<_> = self.describe_unlisted_gateways(resources).collect();
         let gateways = self.build_gateways(resources, &mut notes)?;
         let mut keys = PreSharedKeys::read(&self.directory.join(EXTRA_PSK_FILE))?;
         let mut update = Update::start(self)?;
         for gateway in gateways {
-            let (name, host_name) = (&gateway.config.name, &gateway.host_name);
+            let name = &gateway.config.name;
+            let host_name = &gateway.host_name;
             let directory = update.site.host_directory(name);
             notes.extend(
                 gateway
@@ -80,17 +81,15 @@ impl Site {
             .list_expiry_times()?
             .into_iter()
             .filter(|(name, _)| !self.members.contains_key(name));
-        notes.extend(renewed.min_by_key(|it| it.1).map(|(name, time)| match name.ends_with("CA") {
-            true => format!("the certificates expire on {} with the {name}; renew that, and run this command again", format_date(time)),
-            false => format!("the certificates expire on {}; run this command again to renew them", format_date(time)),
-        }));
+        notes.extend(renewed.min_by_key(|it| it.1).map(|(name, time)| if name.ends_with("CA") { format!("the certificates expire on {} with the {name}; renew that, and run this command again", format_date(time)) } else { format!("the certificates expire on {}; run this command again to renew them", format_date(time)) }));
         written.notes.extend(notes);
         Ok(written)
     }
 
     /// Revokes all credentials of a gateway, and gives it new ones.
     pub(crate) fn revoke(&mut self, name: &str) -> Result<Written, ClusterError> {
-        let (host_name, directory) = (self.gateway_host_name(name)?, self.host_directory(name));
+        let host_name = self.gateway_host_name(name)?;
+        let directory = self.host_directory(name);
         let mut keys = self.read_pre_shared_keys()?;
         let mut update = Update::start(self)?;
         if let Some(old) = update.revoke(name)? {
@@ -108,7 +107,8 @@ impl Site {
 
     /// Revokes all credentials of a gateway or key server, and deletes its files.
     pub(crate) fn remove(&mut self, name: &str) -> Result<Written, ClusterError> {
-        let (mut keys, directory) = (self.read_pre_shared_keys()?, self.host_directory(name));
+        let mut keys = self.read_pre_shared_keys()?;
+        let directory = self.host_directory(name);
         let mut update = Update::start(self)?;
         update.revoke(name)?;
         match update.site.members.remove(name) {
@@ -125,7 +125,7 @@ impl Site {
 
     pub(crate) fn gateway_host_name(&self, name: &str) -> Result<String, ClusterError> {
         self.members.get(name).cloned().ok_or_else(|| {
-            let known = Vec::from_iter(self.members.keys().cloned()).join(", ");
+            let known = self.members.keys().cloned().collect::<Vec<_>>().join(", ");
             ClusterError::Usage(format!(
                 "{} has no gateway `{name}`; its gateways are: {known}",
                 self.directory.display()
@@ -218,12 +218,14 @@ impl<'a> Update<'a> {
 
     /// Issues the certificate with which a host registers, or answers registrations.
     fn issue(&mut self, name: &str, host_name: &str, unit: &str) -> Result<(), ClusterError> {
-        let (directory, old) = (self.site.host_directory(name), self.read_certificate(name)?);
-        let key =
-            match old.is_some_and(|old| self.trust.revoked_serials().any(|it| *it == old.serial)) {
-                true => create_key(&mut self.files, directory.join(KEY_FILE))?,
-                false => load_or_create_key(&mut self.files, directory.join(KEY_FILE))?,
-            };
+        let directory = self.site.host_directory(name);
+        let old = self.read_certificate(name)?;
+        let key = if old.is_some_and(|old| self.trust.revoked_serials().any(|it| *it == old.serial))
+        {
+            create_key(&mut self.files, directory.join(KEY_FILE))?
+        } else {
+            load_or_create_key(&mut self.files, directory.join(KEY_FILE))?
+        };
         let subject = Subject::in_site(host_name, unit, Some(host_name.to_owned()));
         let issued = self.trust.ca.issue(&subject, &key)?;
         self.files.put(directory.join(CHAIN_FILE), issued.to_pem());
@@ -259,7 +261,7 @@ impl<'a> Update<'a> {
                 self.trust.ca.path.display()
             ));
         }
-        for (name, address) in Vec::from_iter(self.site.key_server_names_and_ips()) {
+        for (name, address) in self.site.key_server_names_and_ips().collect::<Vec<_>>() {
             let directory = self.site.host_directory(&name);
             let model = if directory.exists() {
                 directory.clone()
@@ -274,9 +276,11 @@ impl<'a> Update<'a> {
             let files = &mut self.files;
             files.put(
                 directory.join("ca.pem"),
-                String::from_iter(
-                    [&ca.certificate].into_iter().chain(&cas).map(Certificate::to_pem),
-                ),
+                [&ca.certificate]
+                    .into_iter()
+                    .chain(&cas)
+                    .map(Certificate::to_pem)
+                    .collect::<String>(),
             );
             files.put(directory.join(GROUP_TRUST_FILE), self.trust.render(&model, &previous)?);
             files.put_yaml(directory.join(PSK_FILE), &keys.0)?;

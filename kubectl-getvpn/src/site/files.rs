@@ -69,7 +69,7 @@ pub(super) fn read_file_if_exists(path: &Path) -> Result<Option<Zeroizing<String
 fn write_private_file(path: &Path, text: &str) -> Result<(), ClusterError> {
     let missing = path.ancestors().skip(1).take_while(|it| *it != Path::new("") && !it.exists());
     let created =
-        Vec::from_iter(missing).into_iter().rev().try_for_each(private_file::create_directory);
+        missing.collect::<Vec<_>>().into_iter().rev().try_for_each(private_file::create_directory);
     created
         .and_then(|()| private_file::replace_file(path, text.as_bytes()))
         .map_err(ClusterError::wrap_io_error("write", path))

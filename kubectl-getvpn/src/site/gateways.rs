@@ -41,9 +41,12 @@ impl Gateway {
         let fields = |config: &MemberConfig| {
             let mut config = config.clone();
             // The exceptions for registrations only follow `keyServers`.
-            let servers = Vec::from_iter(
-                config.groups.iter().flat_map(|it| &it.key_servers).map(|it| Some(it.ip().into())),
-            );
+            let servers: Vec<_> = config
+                .groups
+                .iter()
+                .flat_map(|it| &it.key_servers)
+                .map(|it| Some(it.ip().into()))
+                .collect();
             let mut group = config.groups.pop();
             group.iter_mut().for_each(|it| {
                 it.bypass.retain(|it| {
@@ -52,16 +55,15 @@ impl Gateway {
                 })
             });
             let objects = [json!(config), json!(group)];
-            BTreeSet::from_iter(
-                objects
-                    .iter()
-                    .flat_map(|it| it.as_object())
-                    .flatten()
-                    .map(|(name, value)| (name.clone(), value.to_string())),
-            )
+            objects
+                .iter()
+                .flat_map(|it| it.as_object())
+                .flatten()
+                .map(|(name, value)| (name.clone(), value.to_string()))
+                .collect::<BTreeSet<_>>()
         };
         let changed = &fields(self.previous.as_ref()?) ^ &fields(&self.config);
-        let mut names = Vec::from_iter(changed.iter().map(|it| it.0.as_str()));
+        let mut names: Vec<_> = changed.iter().map(|it| it.0.as_str()).collect();
         names.dedup();
         let warning = if names.iter().any(|it| EXPOSING_FIELDS.contains(it)) {
             ", so less may be encrypted"
@@ -80,14 +82,17 @@ pub(crate) fn describe_ignored_fields(resources: &ValidatedManifests) -> Vec<Str
         spec.authentication.pre_shared_key_secret_ref.take_if(|it| it.name == UNUSED_SECRET_NAME);
         let has_interface =
             spec.key_servers.as_ref().is_some_and(|it| it.registration.interface_name.is_some());
-        let keeps_expired = (spec.authentication.certificate.as_ref())
+        let keeps_expired = spec
+            .authentication
+            .certificate
+            .as_ref()
             .is_some_and(|certificate| certificate.expired_members == ExpiredMembers::Keep);
         let advice = [
             spec.migration.is_some().then_some("; to migrate, set `direction: ReceiveOnly` until all gateways run"),
             has_interface.then_some("; instead of `interfaceName`, restrict registrations with `authorization.addresses`"),
             keeps_expired.then_some("; set `authentication.expiredMembers` in each keyserver.yaml instead"),
         ];
-        let advice = String::from_iter(advice.into_iter().flatten());
+        let advice: String = advice.into_iter().flatten().collect();
         notes.extend(
             ignored_fields::without_kubernetes(&spec)
                 .map(|it| format!("GetVpnGroup `{}`: {it}{advice}", group.name_any())),
@@ -125,11 +130,13 @@ impl Site {
         resources: &ValidatedManifests,
         notes: &mut BTreeSet<String>,
     ) -> Result<Vec<Gateway>, ClusterError> {
-        let mut names = BTreeSet::from_iter(self.key_server_names_and_ips().map(|(name, _)| name));
+        let mut names: BTreeSet<_> =
+            self.key_server_names_and_ips().map(|(name, _)| name).collect();
         let build = |member: &GroupMember| {
-            let gateway = match names.insert(member.name_any()) {
-                true => self.build_gateway(member, resources, notes),
-                false => Err("another host has this name; rename it".to_owned()),
+            let gateway = if names.insert(member.name_any()) {
+                self.build_gateway(member, resources, notes)
+            } else {
+                Err("another host has this name; rename it".to_owned())
             };
             gateway.map_err(|problem| {
                 ClusterError::Usage(format!("GroupMember `{}`: {problem}", member.name_any()))
@@ -152,9 +159,10 @@ impl Site {
     /// Returns a message for each gateway whose files do not match `resources`.
     pub(crate) fn describe_outdated_gateways(&self, resources: &ValidatedManifests) -> Vec<String> {
         // Files without any GroupMember have only the policy.
-        let mut notes = Vec::from_iter(
-            self.describe_unlisted_gateways(resources).filter(|_| !resources.members.is_empty()),
-        );
+        let mut notes: Vec<_> = self
+            .describe_unlisted_gateways(resources)
+            .filter(|_| !resources.members.is_empty())
+            .collect();
         match self.build_gateways(resources, &mut BTreeSet::new()) {
             Ok(gateways) => notes.extend(gateways.iter().filter_map(|it| {
                 let change = match it.previous {
@@ -177,7 +185,8 @@ impl Site {
         resources: &ValidatedManifests,
         notes: &mut BTreeSet<String>,
     ) -> Result<Gateway, String> {
-        let (name, group_name) = (member.name_any(), &member.spec.group_ref.name);
+        let name = member.name_any();
+        let group_name = &member.spec.group_ref.name;
         let namespace = member.metadata.namespace.as_deref().unwrap_or("default");
         let group = resources
             .groups

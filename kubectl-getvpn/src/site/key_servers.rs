@@ -31,15 +31,14 @@ impl Site {
         if addresses.is_empty() {
             addresses.clone_from(&self.key_servers);
         }
-        let valid = BTreeSet::from_iter(
-            addresses.iter().filter(|it| !it.is_unspecified() && !it.is_multicast()),
-        );
+        let valid: BTreeSet<_> =
+            addresses.iter().filter(|it| !it.is_unspecified() && !it.is_multicast()).collect();
         if !(1..=8).contains(&valid.len()) || valid.len() != addresses.len() {
             return Err(ClusterError::Usage(
                 "--key-servers must list 1 to 8 different unicast addresses".to_owned(),
             ));
         }
-        let old = Vec::from_iter(self.numbered_key_servers());
+        let old: Vec<_> = self.numbered_key_servers().collect();
         self.key_server_numbers.clear();
         for (position, address) in addresses.iter().enumerate() {
             let moved = old
@@ -62,9 +61,12 @@ impl Site {
     }
 
     pub(super) fn forget_key_server(&mut self, name: &str) -> Result<(), ClusterError> {
-        match Vec::from_iter(
-            self.key_server_names_and_ips().filter(|it| it.0 != name).map(|it| it.1),
-        ) {
+        match self
+            .key_server_names_and_ips()
+            .filter(|it| it.0 != name)
+            .map(|it| it.1)
+            .collect::<Vec<_>>()
+        {
             others if others.is_empty() => Err(ClusterError::Usage(format!(
                 "{name} is the only key server; add another one first"
             ))),

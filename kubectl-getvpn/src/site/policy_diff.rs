@@ -11,7 +11,7 @@ use serde_json::{Value, json};
 pub(crate) fn describe_changes(old: Option<&GroupPolicy>, new: &GroupPolicy) -> Vec<String> {
     let [before, after] = [old, Some(new)]
         .map(|it| it.map(|it| flatten(it, old.map(|old| [old, new]))).unwrap_or_default());
-    let names = BTreeSet::from_iter(before.keys().chain(after.keys()));
+    let names: BTreeSet<_> = before.keys().chain(after.keys()).collect();
     let describe = |name| match (before.get(name), after.get(name)) {
         (Some(old), Some(new)) => (old != new).then(|| format!("~ {name}: {old} => {new}")),
         (Some(old), None) => Some(format!("- {name}: {old}")),
@@ -62,10 +62,16 @@ fn add_settings(lines: &mut BTreeMap<String, String>, path: &str, value: &Value)
 
 fn format_rule(rule: &Rule) -> String {
     let ports = |ranges: &[(u16, u16)]| {
-        String::from_iter(ranges.iter().map(|(first, last)| match first == last {
-            true => format!(" port {first}"),
-            false => format!(" ports {first}-{last}"),
-        }))
+        ranges
+            .iter()
+            .map(|(first, last)| {
+                if first == last {
+                    format!(" port {first}")
+                } else {
+                    format!(" ports {first}-{last}")
+                }
+            })
+            .collect::<String>()
     };
     format!(
         "{:?}{} from {}{} to {}{}",
@@ -88,7 +94,9 @@ pub(crate) fn describe_exposure(old: &GroupPolicy, new: &GroupPolicy) -> Vec<Str
         }
         _ => {}
     }
-    let (new, mut denied, mut exposed) = (rules_in_order(new), Vec::new(), Vec::new());
+    let new = rules_in_order(new);
+    let mut denied = Vec::new();
+    let mut exposed = Vec::new();
     for (association, rule) in rules_in_order(old) {
         let decides = |other: &&Rule| match other.action {
             Action::Permit => rule_covers(other, rule),

@@ -8,7 +8,7 @@ use super::*;
 
 fn set_key_servers(site: &mut Site, hosts: &[u8]) -> String {
     site.set_key_servers(hosts.iter().map(|it| [192, 0, 2, *it].into()).collect()).expect("valid");
-    Vec::from_iter(site.host_names()).join(" ")
+    site.host_names().collect::<Vec<_>>().join(" ")
 }
 
 #[test]
@@ -27,8 +27,8 @@ fn site_without_a_version_opens_and_keeps_its_fields() {
     let path = directory.path().join(STATE_FILE);
     let text = "keyServers: [192.0.2.10]\ndomain: null\nmemberCa: null\nmembers: {rome: rome.example}\nevicted: {wan: ['FQDN:rome.example']}";
     std::fs::write(&path, text).expect("written");
-    let (before, mut site) =
-        (read_yaml::<Value>(&path).ok(), Site::load(directory.path()).expect("a site"));
+    let before = read_yaml::<Value>(&path).ok();
+    let mut site = Site::load(directory.path()).expect("a site");
     site.save().expect("saved");
     assert_eq!(read_yaml(&path).ok(), before);
     assert_eq!(set_key_servers(&mut site, &[10, 11]), "ks-0 ks-1 rome");
@@ -50,7 +50,8 @@ fn policy(rules: &[&str]) -> GroupPolicy {
 
 #[test]
 fn every_way_to_encrypt_less_is_reported() {
-    let (hole, all) = ("Deny 10.9.0.0/16", "Permit 10.0.0.0/8");
+    let hole = "Deny 10.9.0.0/16";
+    let all = "Permit 10.0.0.0/8";
     for (old, new, is_less) in [
         (&[all][..], &["Permit 10.0.0.0/9"][..], true),
         (&[all], &[hole, all], true),
@@ -66,7 +67,8 @@ fn every_way_to_encrypt_less_is_reported() {
             "{old:?} to {new:?}"
         );
     }
-    let (old, mut new) = (policy(&[all]), policy(&[all]));
+    let old = policy(&[all]);
+    let mut new = policy(&[all]);
     new.direction = crds::policy::Direction::ReceiveOnly;
     assert_eq!(describe_exposure(&old, &new).len(), 1);
     assert_eq!(describe_changes(Some(&old), &new), ["~ direction: \"Both\" => \"ReceiveOnly\""]);

@@ -39,7 +39,8 @@ impl Trust {
             issuer = common.remove(parent).issuer;
         }
         common.insert(0, ca.certificate.clone());
-        let (path, mut trust) = (ca.path.clone(), Self { ca, common, lists: Vec::new() });
+        let path = ca.path.clone();
+        let mut trust = Self { ca, common, lists: Vec::new() };
         trust.add_lists_from(&path)?;
         Ok(trust)
     }
@@ -99,7 +100,8 @@ impl Trust {
         directory: &Path,
         previous: &BTreeSet<String>,
     ) -> Result<String, ClusterError> {
-        let (path, generated) = (directory.join(GROUP_TRUST_FILE), previous | &self.fingerprints());
+        let path = directory.join(GROUP_TRUST_FILE);
+        let generated = previous | &self.fingerprints();
         // Without a record, the generated CA is the one that issued the host's certificate.
         let old_issuer = Certificate::read(&directory.join(CHAIN_FILE))?
             .filter(|_| previous.is_empty())
@@ -108,7 +110,8 @@ impl Trust {
         added.retain(|it| {
             !generated.contains(&fingerprint(&it.der)) && Some(&it.subject) != old_issuer.as_ref()
         });
-        let (cas, lists) = (self.common.iter().chain(&added), self.lists.iter().map(|it| &it.der));
+        let cas = self.common.iter().chain(&added);
+        let lists = self.lists.iter().map(|it| &it.der);
         let anchors = TrustAnchors::new(cas.clone().map(|it| it.der.clone()));
         anchors
             .and_then(|it| it.with_revocation_lists(lists.clone().cloned()))

@@ -39,12 +39,14 @@ impl ApiServer {
         // This thread runs until the test process exits.
         std::thread::spawn(move || {
             for stream in listener.incoming() {
-                let (handler, sender) = (handler.clone(), sender.clone());
+                let handler = handler.clone();
+                let sender = sender.clone();
                 std::thread::spawn(move || {
                     let stream = stream.expect("a connection");
                     while let Some(request) = read_request(&stream) {
                         let tunnel = request.line.starts_with("CONNECT ");
-                        let (line, body) = (request.line.clone(), request.body.clone());
+                        let line = request.line.clone();
+                        let body = request.body.clone();
                         let _ = sender.send(request);
                         if !tunnel {
                             return write_response(stream, handler(&line, &body));
@@ -80,7 +82,7 @@ fn read_request(stream: &TcpStream) -> Option<Request> {
     let line = lines.next()?.ok()?;
     let headers = lines.map_while(Result::ok).take_while(|it| !it.is_empty());
     let headers: Vec<String> = headers.map(|it| it.to_ascii_lowercase()).collect();
-    let length = (headers.iter()).find_map(|it| it.strip_prefix("content-length: ")?.parse().ok());
+    let length = headers.iter().find_map(|it| it.strip_prefix("content-length: ")?.parse().ok());
     let mut body = vec![0; length.unwrap_or(0)];
     reader.read_exact(&mut body).ok()?;
     Some(Request { line, headers, body: serde_json::from_slice(&body).unwrap_or_default() })

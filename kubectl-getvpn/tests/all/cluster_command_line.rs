@@ -200,7 +200,8 @@ fn groups_in_json_have_all_fields_in_a_list_or_in_an_array() {
         let (_, stdout, stderr) = run(&server, &[&["groups", "-o", "json"], arguments].concat());
         serde_json::from_str(&stdout).expect(&stderr)
     };
-    let (list, array) = (json(&[]), json(&["--array"]));
+    let list = json(&[]);
+    let array = json(&["--array"]);
     assert_eq!(list["items"], array);
     for group in [&array[0], &json(&["wan"]), &json(&["wan", "--array"])[0]] {
         for field in ["/ready", "/senderIDsLeft", "/metadata/uid", "/metadata/resourceVersion"] {

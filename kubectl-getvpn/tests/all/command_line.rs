@@ -276,7 +276,8 @@ fn reports_missing_capability_for_root() {
 #[ignore = "needs root"]
 fn getvpn_binaries_are_found_on_path() {
     let home = tempfile::tempdir().expect("directory");
-    let (plugin_dir, path_dir) = (home.path().join("own"), home.path().join("others"));
+    let plugin_dir = home.path().join("own");
+    let path_dir = home.path().join("others");
     std::fs::create_dir(&plugin_dir).expect("directory");
     std::fs::create_dir(&path_dir).expect("directory");
     let plugin = plugin_dir.join("kubectl-getvpn");

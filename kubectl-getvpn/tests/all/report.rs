@@ -32,7 +32,7 @@ fn member(namespace: &str, edges: &[Value]) -> Value {
 
 fn serve(members: Vec<Value>) -> ApiServer {
     ApiServer::start(move |line| {
-        let path = Vec::from_iter(line.split([' ', '?']).nth(1).unwrap_or_default().split('/'));
+        let path: Vec<_> = line.split([' ', '?']).nth(1).unwrap_or_default().split('/').collect();
         match path[..] {
             [.., "groupmembers"] => list(&members),
             [.., "getvpngroups"] => list(&[group("shop", "wan"), group("other", "lan")]),
@@ -107,6 +107,23 @@ fn check_members_follows_only_the_verdict() {
 }
 
 #[test]
+fn check_waits_for_a_first_period() {
+    let mut early = member("shop", &[]);
+    let evidence = &mut early["status"]["traffic"]["evidence"];
+    evidence["sinceTime"] = evidence["untilTime"].clone();
+    let requests = std::sync::Arc::new(std::sync::atomic::AtomicUsize::new(0));
+    let server = ApiServer::start(move |line| {
+        if !line.contains("/groupmembers") {
+            return list(&[]);
+        }
+        let is_first = requests.fetch_add(1, std::sync::atomic::Ordering::Relaxed) == 0;
+        list(&[if is_first { early.clone() } else { member("shop", &[]) }])
+    });
+    let (code, output, errors) = run(&server, &["report", "--check=members", "-n", "shop"]);
+    assert!(code == 0 && errors.contains("waiting for the first counts"), "{output}{errors}");
+}
+
+#[test]
 fn an_ingress_is_listed_apart_and_fails_only_the_whole_check() {
     let mut members = shop();
     members[1]["status"]["traffic"]["edges"][1] =
@@ -116,6 +133,8 @@ fn an_ingress_is_listed_apart_and_fails_only_the_whole_check() {
     let remedy = "5 B     `protect namespace ingress`, or allow it in `bypassPods`";
     assert!(code == 0 && output.contains(remedy), "{output}");
     assert_eq!(run(&server, &["report", "--check"]).0, 3);
+    let (_, output, _) = run(&server, &["status", "wan"]);
+    assert!(output.contains("not encrypted: ingress/nginx to shop/api."), "{output}");
     let report: Value = serde_json::from_str(&run(&server, &["report", "-ojson"]).1).expect("JSON");
     assert_eq!(report["border"][0]["client"]["name"], "nginx");
     assert_eq!(report["cluster"], "test");

@@ -336,7 +336,8 @@ fn lab_up_prints_log_and_cleans_up_when_key_server_exits() {
 #[test]
 #[ignore = "needs root"]
 fn tearing_down_one_lab_leaves_another_intact() {
-    let (first, second) = (TestLab::new("test-one"), TestLab::new("test-one-more"));
+    let first = TestLab::new("test-one");
+    let second = TestLab::new("test-one-more");
     build_network(&first);
     build_network(&second);
     down::tear_down(&first.0).expect("down");

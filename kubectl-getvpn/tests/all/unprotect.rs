@@ -39,7 +39,8 @@ fn merge(object: &mut Value, patch: &Value) {
 impl State {
     fn respond(&mut self, line: &str, body: &Value) -> MockResponse {
         let mut words = line.split(' ');
-        let (method, target) = (words.next()?, words.next()?);
+        let method = words.next()?;
+        let target = words.next()?;
         let (path, query) = target.split_once('?').unwrap_or((target, ""));
         if path == "/apis" {
             return Some((200, json!({ "groups": [] })));
@@ -69,7 +70,7 @@ impl State {
                 selector.as_ref().is_none_or(has_label)
                     && namespace.is_none_or(|it| metadata["namespace"] == it)
             };
-            let found = (self.objects.iter()).filter(|(it, _)| it.starts_with(key));
+            let found = self.objects.iter().filter(|(it, _)| it.starts_with(key));
             let found = found.map(|(_, it)| it.clone()).filter(matches);
             return list(&found.collect::<Vec<_>>());
         }
@@ -208,7 +209,8 @@ impl MockCluster {
 fn unprotect_does_not_cut_pods_off_from_a_namespace_that_refuses_outsiders() {
     const SERVER: &str = "groupmembers/other";
     let start = |member, workload, direction, peer, treatment| {
-        let (cluster, time) = (MockCluster::new(), "2026-01-01T00:00:00Z");
+        let cluster = MockCluster::new();
+        let time = "2026-01-01T00:00:00Z";
         let edge = json!({
             "workload": workload, "direction": direction, "peerKind": "Workload", "peer": peer,
             "protocolNumber": 6, "port": 5432, "treatment": treatment, "bytes": 1,
@@ -362,14 +364,14 @@ fn stateful_sets_restart_first_and_one_at_a_time() {
         json!({ "status": { "updatedReplicas": 1, "readyReplicas": 0 } }),
         json!({ "status": { "readyReplicas": 1 } }),
     ];
-    (lock(&cluster.state).progress).insert("statefulsets/primary", steps.into());
+    lock(&cluster.state).progress.insert("statefulsets/primary", steps.into());
     cluster.run("unprotect --timeout=10m", 0, &[]);
     let lines = cluster.server.requests.try_iter().map(|it| it.line);
     let names = lines.filter_map(|line| {
         let path = line.split_once(" /apis/apps/v1/namespaces/shop/")?.1;
         Some(path.split(['/', '?', ' ']).nth(1)?.to_owned())
     });
-    let mut names = Vec::from_iter(names);
+    let mut names: Vec<_> = names.collect();
     // The last of these requests finds the rollout complete.
     assert_eq!(names.iter().filter(|it| *it == "primary").count(), 6);
     names.dedup();
@@ -402,7 +404,10 @@ fn release_lasts_until_unprotect_has_finished() {
     cluster.run("protect", 2, &["run `kubectl getvpn unprotect namespace shop`"]);
     cluster.set_condition("Migrated", "True", "Complete");
     cluster.run("unprotect", 0, &[]);
-    let last = (cluster.server.requests.try_iter())
+    let last = cluster
+        .server
+        .requests
+        .try_iter()
         .filter(|request| !request.line.starts_with("GET"))
         .last()
         .expect("a write");

@@ -7,6 +7,7 @@ pub mod companions;
 pub mod configuration;
 pub mod counts;
 pub mod feeds;
+pub mod group;
 pub mod groups;
 mod index;
 pub mod links;

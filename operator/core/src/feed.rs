@@ -18,7 +18,9 @@ use ipnet::IpNet;
 use k8s_openapi::api::core::v1::{Node, Pod};
 
 use crate::objects::fingerprint;
+use crate::objects::labels::Labels;
 use crate::pods::admissions::{NamespaceAdmissions, current_step};
+use crate::pods::network_policies::NamespacePolicies;
 use crate::pods::services::shared::RemoteEndpoints;
 use crate::pods::services::{
     StreamedService, parse_protocol, port_number, with_optional_frontends,
@@ -69,6 +71,9 @@ pub struct NamespaceState {
     pub held_back: Vec<(String, HeldBackNamespace)>,
     /// The groups in which a migration has made the namespace's pods encrypt, even if it has none.
     pub encrypting_groups: Vec<String>,
+    pub labels: Arc<Labels>,
+    /// Empty unless the namespace's members enforce them.
+    pub policies: Arc<NamespacePolicies>,
     /// Version number of `pods`, used to skip unchanged namespaces. If `None`, the pods are always
     /// processed again.
     pub revision: Option<u64>,
@@ -101,7 +106,9 @@ impl AdmittedWorkload {
             workload: Arc::clone(workload),
             is_let_go: admitted.accepted.is_empty() && admissions.stops_encrypting(workload),
             groups: admitted.accepted.into_iter().map(to_group_and_step).collect(),
-            withdrawn_groups: (admitted.withdrawn.iter())
+            withdrawn_groups: admitted
+                .withdrawn
+                .iter()
                 .map(|(group, _)| GroupKey::from_group(group).to_string())
                 .collect(),
             host_ports: build_host_port_mappings(pod),
@@ -144,8 +151,8 @@ fn build_host_port_mappings(pod: &Pod) -> Vec<(String, PortMapping)> {
     let hosts = pod.status.iter().flat_map(|it| &it.host_ips).flatten();
     let declared = all_containers(pod).flat_map(|it| &it.ports).flatten();
     let ports = declared.filter_map(|port| {
-        let (host_port, container_port) =
-            (port_number(port.host_port?)?, port_number(port.container_port)?);
+        let host_port = port_number(port.host_port?)?;
+        let container_port = port_number(port.container_port)?;
         let protocol = parse_protocol(port.protocol.as_deref())?;
         let host_ip = port.host_ip.as_ref().and_then(|it| it.parse::<IpAddr>().ok());
         let hosts = hosts.clone().filter_map(|it| it.ip.parse::<IpAddr>().ok());
@@ -172,7 +179,7 @@ impl ClusterState {
         all.map(AsRef::as_ref).filter(|pod| {
             pod.holds_addresses()
                 && !pod.is_terminating
-                && (pod.node.as_ref()).is_some_and(|node| self.ready_nodes.contains(node))
+                && pod.node.as_ref().is_some_and(|node| self.ready_nodes.contains(node))
         })
     }
 
@@ -209,7 +216,9 @@ impl ClusterState {
                         .endpoints
                         .iter()
                         .any(|it| items.members.contains(it) || items.former_members.contains(it))
-                    || (items.hosts.keys())
+                    || items
+                        .hosts
+                        .keys()
                         .any(|network| service.endpoints.iter().any(|it| network.contains(it)))
                     || (service.endpoints.is_empty() && service.ports.keys().any(led_to_members));
                 if targets_members {

@@ -158,7 +158,7 @@ pub fn list_connections(member: &GroupMember, group: &GetVpnGroup) -> Vec<String
         list_active(group).any(|link| edge.peer.starts_with(&qualify_workload(&link.link.name, "")))
     };
     let traffic = member.status.iter().flat_map(|status| &status.traffic);
-    let edges = (traffic.flat_map(|traffic| &traffic.edges)).filter(|edge| {
+    let edges = traffic.flat_map(|traffic| &traffic.edges).filter(|edge| {
         edge.treatment == Treatment::Encrypted && is_over_link(edge) && is_linked(edge)
     });
     let namespace = member.namespace().unwrap_or_default();

@@ -8,23 +8,33 @@
 //! elected operator leader resume the migration.
 
 pub mod announcements;
+mod blocker;
 pub(crate) mod links;
 pub mod networks;
 pub mod plugin_policies;
 pub mod pods;
 pub mod refused_sources;
 
+use std::time::Duration;
+
 use crds::v1alpha1::MigrationStep::{self, Bidirectional, InboundOnly, InboundOptional, Strict};
-use crds::v1alpha1::{GroupMember, Migration, MigrationMode, MigrationStatus, OnFailure};
+use crds::v1alpha1::{
+    GroupMember, Migration, MigrationMode, MigrationStatus, OnFailure, WaitingReason,
+};
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::{ObjectMeta, Time};
 
+use crate::member_status::CONDITION_INJECTION_ALLOWED;
 use crate::objects::conditions::{
     CONDITION_MIGRATED, CONDITION_PAUSED, CONDITION_STALLED, ConditionUpdate,
     REASON_MIGRATION_FAILED, REASON_MIGRATION_PAUSED, find_condition,
 };
 use crate::objects::{fingerprint, labels};
-use crate::resources::group_member::status::CONDITION_INJECTION_ALLOWED;
 
+pub use blocker::{Blocker, Check};
+pub(crate) use blocker::{wait_for, wait_if};
+
+/// Delay between a status that takes a step and the next decision.
+pub const NEXT_STEP_DELAY: Duration = Duration::from_millis(300);
 /// Reason used in the `Migrated` condition while a migration is in progress.
 pub const REASON_MIGRATING: &str = "Migrating";
 
@@ -39,24 +49,15 @@ pub const REASON_REHEARSAL_PASSED: &str = "RehearsalPassed";
 /// Reason used in the `Migrated` condition if a rehearsal has found that something would break.
 pub const REASON_REHEARSAL_FAILED: &str = "RehearsalFailed";
 
-/// The text of `status.migration.waitingFor` after a rehearsal that found no problem.
-const REHEARSAL_PASSED_MESSAGE: &str = "the rehearsal found nothing that encryption would break";
-/// The start of `status.migration.waitingFor` after any other rehearsal.
-const REHEARSAL_FAILED_PREFIX: &str = "the rehearsal failed: ";
-
-/// The text of `status.migration.waitingFor` while the migration is paused.
-const PAUSED_MESSAGE: &str = "`migration.mode` of the group is 'Paused'";
-
-/// The reasons why a migration cannot leave its current step. Each field holds a status message
-/// that names the affected members.
-#[derive(Clone, Debug, Default, PartialEq, Eq)]
+/// The reasons why a migration cannot leave its current step.
+#[derive(Clone, Debug, PartialEq, Eq)]
 pub struct MigrationBlockers {
-    /// A status message if some members have not confirmed the current migration step.
-    pub not_applied: Option<String>,
-    /// A status message if the next migration step would drop traffic.
-    pub not_ready: Option<String>,
-    /// A status message if encryption is causing packet loss for some members.
-    pub failure: Option<String>,
+    /// Whether all members have confirmed the current step.
+    pub applied: Check,
+    /// Whether the next step would drop no traffic.
+    pub ready: Check,
+    /// Whether encryption causes no packet loss.
+    pub working: Check,
 }
 
 /// The migration state machine for one group or GroupMember.
@@ -75,9 +76,10 @@ impl MigrationPlanner<'_> {
     /// `InboundOnly`, where members accept encrypted packets but still send plaintext. Otherwise it
     /// starts at the target step.
     pub fn initial_status(&self, has_plaintext_traffic: bool) -> MigrationStatus {
-        match has_plaintext_traffic {
-            true => self.build_status_for_step(InboundOnly, Some(InboundOnly)),
-            false => self.build_status_for_step(self.goal, None),
+        if has_plaintext_traffic {
+            self.build_status_for_step(InboundOnly, Some(InboundOnly))
+        } else {
+            self.build_status_for_step(self.goal, None)
         }
     }
 
@@ -99,7 +101,8 @@ impl MigrationPlanner<'_> {
         current: &MigrationStatus,
         blockers: impl FnOnce() -> MigrationBlockers,
     ) -> MigrationStatus {
-        let (step, goal) = (current.step, self.goal);
+        let step = current.step;
+        let goal = self.goal;
         if self.is_idle(current) {
             return current.clone();
         }
@@ -107,16 +110,24 @@ impl MigrationPlanner<'_> {
             return self.build_status_for_step(step, Some(step));
         };
         let blockers = blockers();
-        let wait = |reason| MigrationStatus { waiting_for: Some(reason), ..current.clone() };
+        let wait = |blocker: Blocker| MigrationStatus {
+            waiting_for: Some(blocker.message),
+            waiting_reason: blocker.reason,
+            ..current.clone()
+        };
+        let current =
+            &MigrationStatus { waiting_for: None, waiting_reason: None, ..current.clone() };
         let is_monitoring = step == InboundOptional && step < goal;
-        if let failure @ Some(_) = blockers.failure.filter(|_| is_monitoring) {
-            return match self.spec.on_failure == OnFailure::RollBack && from < step {
-                true => MigrationStatus {
+        if is_monitoring && let Err(blocker) = blockers.working {
+            let failure = Some(blocker.message);
+            return if self.spec.on_failure == OnFailure::RollBack && from < step {
+                MigrationStatus {
                     failure,
                     last_handled_retry: Some(self.retry_hash()),
                     ..self.build_status_for_step(InboundOnly, Some(from))
-                },
-                false => MigrationStatus { failure, waiting_for: None, ..current.clone() },
+                }
+            } else {
+                MigrationStatus { failure, ..current.clone() }
             };
         }
         if current.failure.is_some() {
@@ -127,23 +138,26 @@ impl MigrationPlanner<'_> {
         // Wait until all members have confirmed the current step. Skip the wait when going back
         // from `Strict`. The only effect of that change is that members accept connections from
         // non-members again.
-        if let Some(reason) =
-            blockers.not_applied.filter(|_| (step != Strict || goal == Strict) && !is_cancelled)
+        if let Err(blocker) = blockers.applied
+            && (step != Strict || goal == Strict)
+            && !is_cancelled
         {
-            return wait(reason);
+            return wait(blocker);
         }
         if step == goal {
-            return MigrationStatus { from: None, waiting_for: None, ..current.clone() };
+            return MigrationStatus { from: None, ..current.clone() };
         }
         if step < goal {
             let hold = self.spec.hold_seconds;
-            let paused =
-                (self.spec.mode == MigrationMode::Paused).then(|| PAUSED_MESSAGE.to_owned());
-            let holding = (is_monitoring
-                && self.seconds_since_step_started(current) <= hold.into())
-            .then(|| format!("watching the encrypted traffic for {hold} s"));
-            if let Some(reason) = paused.or(blockers.not_ready).or(holding) {
-                return wait(reason);
+            if self.spec.mode == MigrationMode::Paused {
+                let message = "`migration.mode` of the group is 'Paused'".to_owned();
+                return wait(Blocker { reason: Some(WaitingReason::Paused), message });
+            }
+            if let Err(blocker) = blockers.ready {
+                return wait(blocker);
+            }
+            if is_monitoring && self.seconds_since_step_started(current) <= hold.into() {
+                return wait(Blocker::new(format!("watching the encrypted traffic for {hold} s")));
             }
         }
         let next = match (step, step < goal) {
@@ -160,16 +174,7 @@ impl MigrationPlanner<'_> {
         step: MigrationStep,
         from: Option<MigrationStep>,
     ) -> MigrationStatus {
-        MigrationStatus {
-            step,
-            from,
-            since_time: self.now.clone(),
-            waiting_for: None,
-            failure: None,
-            last_handled_retry: None,
-            held_back: Vec::new(),
-            unstable_pods: Vec::new(),
-        }
+        MigrationStatus { from, ..MigrationStatus::new(step, self.now.clone()) }
     }
 
     fn seconds_since_step_started(&self, status: &MigrationStatus) -> i64 {
@@ -200,20 +205,24 @@ pub fn build_migration_conditions(status: &MigrationStatus) -> Vec<ConditionUpda
             format!("members are at {step:?}"),
         )];
     }
-    let reason = status.waiting_for.as_deref().unwrap_or("sending the step to the members");
-    let code = match reason {
-        REHEARSAL_PASSED_MESSAGE => REASON_REHEARSAL_PASSED,
-        _ if reason.starts_with(REHEARSAL_FAILED_PREFIX) => REASON_REHEARSAL_FAILED,
+    let reason = describe_wait(status);
+    let code = match status.waiting_reason {
+        Some(WaitingReason::RehearsalPassed) => REASON_REHEARSAL_PASSED,
+        Some(WaitingReason::RehearsalFailed) => REASON_REHEARSAL_FAILED,
         _ if step >= Bidirectional && !status.held_back.is_empty() => REASON_HELD_BACK,
         _ => REASON_MIGRATING,
     };
     let mut updates =
         vec![ConditionUpdate::new(CONDITION_MIGRATED, false, code, format!("{step:?}: {reason}"))];
+    if status.waiting_reason == Some(WaitingReason::Paused) {
+        updates.push(ConditionUpdate::new(CONDITION_PAUSED, true, REASON_MIGRATION_PAUSED, reason));
+    }
     updates
-        .extend((reason == PAUSED_MESSAGE).then(|| {
-            ConditionUpdate::new(CONDITION_PAUSED, true, REASON_MIGRATION_PAUSED, reason)
-        }));
-    updates
+}
+
+/// Describes what a running migration waits for.
+pub fn describe_wait(status: &MigrationStatus) -> &str {
+    status.waiting_for.as_deref().unwrap_or("sending the step to the members")
 }
 
 /// Builds a condition of type `kind` that is false because the namespace is released.
@@ -235,4 +244,19 @@ pub(crate) fn format_problem_and_affected_objects(
     names: impl IntoIterator<Item = String>,
 ) -> Option<String> {
     crate::objects::list_utils::join_truncated(names).map(|names| format!("{problem}: {names}"))
+}
+
+/// Returns the delay until the next decision, if a migration is in progress or its status has just
+/// changed. That decision also repeats a write that has met a conflict.
+pub fn requeue_delay(
+    before: Option<&MigrationStatus>,
+    after: Option<&MigrationStatus>,
+    now: &Time,
+) -> Option<Duration> {
+    if before != after {
+        return Some(NEXT_STEP_DELAY);
+    }
+    let running = after.filter(|status| status.from.is_some())?;
+    let waited = now.0.as_second() - running.since_time.0.as_second();
+    Some(Duration::from_secs(if waited < 120 { 1 } else { 3 }))
 }

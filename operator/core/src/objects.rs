@@ -7,5 +7,6 @@ pub mod fingerprint;
 pub mod labels;
 pub mod list_utils;
 pub mod names;
+pub mod status_writes;
 pub mod trace_export;
 pub mod versions;

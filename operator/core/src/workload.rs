@@ -1,5 +1,6 @@
 //! The operator's one description of a member pod, an outsider or a host.
 
+mod member;
 mod trim;
 
 use std::net::IpAddr;
@@ -20,6 +21,10 @@ use crate::resources::group_member::pods::{
 use crate::resources::host;
 use crate::resources::pod_selection::{PodLabels, SelectorIndex};
 
+pub use member::{MemberState, REASON_NODE_AGENT_UNAVAILABLE, REASON_NODE_NOT_READY};
+
+/// Grace period in seconds during which a new pod may be without keys.
+const STARTUP_GRACE_SECONDS: i64 = 60;
 /// The pod condition that is true while the pod's network exists.
 const SANDBOX_CONDITION: &str = "PodReadyToStartContainers";
 
@@ -35,6 +40,7 @@ pub struct Workload {
     /// Unix time, in seconds, of the last start of the pod or one of its containers. If two Pod
     /// objects have the same address, the one that started earlier is stale.
     pub started_at: i64,
+    pub member: MemberState,
     /// Kept only for a pod that runs a member or has a role, because outsiders can be very many.
     /// A member pod lacks most of its spec. Before reading another field, keep it in `trim`.
     pub pod: Option<Arc<Pod>>,
@@ -95,10 +101,15 @@ impl Workload {
             true => Kind::Sidecar,
         };
         let names_members = [labels::GROUP_MEMBERS_ANNOTATION, labels::INJECTED_ANNOTATION];
-        let annotations = (pod.metadata.annotations.iter().flatten())
+        let annotations = pod
+            .metadata
+            .annotations
+            .iter()
+            .flatten()
             .filter(|(key, _)| names_members.contains(&key.as_str()))
             .map(|(key, value)| (key.clone(), value.clone()));
-        let ports = (all_containers(&pod).flat_map(|container| &container.ports))
+        let ports = all_containers(&pod)
+            .flat_map(|container| &container.ports)
             .flatten()
             .filter(|port| port.name.is_some() && kind != Kind::Outsider);
         let identity = Identity {
@@ -128,6 +139,7 @@ impl Workload {
             is_running: phase == Some("Running"),
             has_lost_sandbox: has_lost_sandbox(&pod),
             started_at: last_start_time(&pod),
+            member: MemberState::from_pod(&pod),
             pod: is_kept.then(|| Arc::new(pod)),
         }
     }
@@ -161,6 +173,12 @@ impl Workload {
                 || self.uses_host_network)
     }
 
+    /// Returns whether this is a member pod that has not finished and is not shutting down.
+    pub fn counts_as_member(&self) -> bool {
+        self.is_member_pod()
+            && !(self.is_finished || self.is_terminating || self.member.has_completed)
+    }
+
     /// Returns the Pod object if the pod runs a member.
     pub fn member_pod(&self) -> Option<&Pod> {
         self.pod.as_deref().filter(|_| self.is_member_pod())
@@ -189,6 +207,21 @@ impl Identity {
     /// Returns whether the pod has opted out and still has its member. A sidecar cannot leave.
     pub fn is_leaving(&self) -> bool {
         self.kind == Kind::OnNode && self.has_opted_out()
+    }
+
+    /// Returns whether the pod is too new to be expected to have registered.
+    pub fn is_in_startup_grace_period(&self, now: &Time) -> bool {
+        self.created.as_ref().is_some_and(|created| {
+            now.0.as_second().saturating_sub(created.0.as_second()) < STARTUP_GRACE_SECONDS
+        })
+    }
+
+    /// Formats the pod's name and node for a message.
+    pub fn describe(&self) -> String {
+        match &self.node {
+            Some(node) => format!("`{}` on node `{node}`", self.name),
+            None => format!("`{}`", self.name),
+        }
     }
 
     pub fn pod_name(&self) -> PodName {
@@ -221,10 +254,14 @@ pub fn has_lost_sandbox(pod: &Pod) -> bool {
 
 fn last_start_time(pod: &Pod) -> i64 {
     let status = || pod.status.iter();
-    let sandbox = (status().flat_map(|it| &it.conditions).flatten())
+    let sandbox = status()
+        .flat_map(|it| &it.conditions)
+        .flatten()
         .filter(|it| it.type_ == SANDBOX_CONDITION && it.status == "True")
         .filter_map(|it| it.last_transition_time.as_ref());
-    let containers = (status().flat_map(|it| &it.container_statuses).flatten())
+    let containers = status()
+        .flat_map(|it| &it.container_statuses)
+        .flatten()
         .filter_map(|it| it.state.as_ref()?.running.as_ref()?.started_at.as_ref());
     let times = sandbox.chain(containers).chain(&pod.metadata.creation_timestamp);
     times.map(|it| it.0.as_second()).max().unwrap_or_default()

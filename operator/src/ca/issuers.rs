@@ -9,12 +9,14 @@ use k8s_openapi::ByteString;
 use k8s_openapi::api::core::v1::Secret;
 use kube::api::{Patch, PatchParams, PostParams};
 use kube::{Api, ResourceExt};
+use operator_core::cluster::group::CaValidity;
 use operator_core::key_server::ca_rotation::{CaPeriod, CaRoles, assign_roles, overlap_end};
 use operator_core::objects::{labels, names};
 use serde::{Deserialize, Serialize};
 use serde_json::json;
 use zeroize::Zeroizing;
 
+use super::inspect::inspect_certificate;
 use super::issue::Ca;
 use super::{
     CaError, CaStore, MAX_MEMBER_CERTIFICATE_LIFETIME_SECONDS, read_secret_entry, user_ca,
@@ -50,6 +52,13 @@ impl IkeIssuers {
 
     pub fn for_key_servers(&self) -> &Ca {
         &self.cas[self.roles.for_key_servers]
+    }
+
+    /// Returns the validity of the CA that all certificates will come from in the end.
+    pub fn newest_validity(&self) -> Option<CaValidity> {
+        let certificate = self.cas.last()?.certificate();
+        let found = inspect_certificate(certificate, certificate)?;
+        Some(CaValidity { not_before: found.not_before, not_after: found.not_after })
     }
 
     /// Returns the trusted CAs in PEM. The newest is first, because a validator takes the first
@@ -94,11 +103,14 @@ impl CaStore {
         group: &str,
         user_secret: Option<&str>,
     ) -> Result<(), CaError> {
-        let (name, now) = (names::issuers_secret_name(namespace, group), self.now());
+        let name = names::issuers_secret_name(namespace, group);
+        let now = self.now();
         let mut pem = None;
         if let Some(user_secret) = user_secret {
             let secrets = Api::<Secret>::namespaced(self.client.clone(), namespace);
-            let (certificate, key) = (secrets.get_opt(user_secret).await?)
+            let (certificate, key) = secrets
+                .get_opt(user_secret)
+                .await?
                 .ok_or_else(|| "does not exist".to_owned())
                 .and_then(|secret| user_ca::read(&secret, namespace, group, now))
                 .map_err(|problem| CaError::InvalidUserCa {
@@ -143,7 +155,7 @@ impl CaStore {
             let metadata = json!({ "resourceVersion": stored.resource_version() });
             let patch = Patch::Merge(json!({ "metadata": metadata, "data": data }));
             let parameters = PatchParams::default();
-            return (self.secrets.patch(&name, &parameters, &patch).await).map(drop);
+            return self.secrets.patch(&name, &parameters, &patch).await.map(drop);
         }
         let mut secret =
             Secret { type_: Some(SECRET_TYPE.to_owned()), data: Some(data), ..Secret::default() };
@@ -164,7 +176,8 @@ fn parse_records(name: &str, secret: Option<&Secret>) -> Result<Vec<Record>, CaE
     };
     let json: Zeroizing<String> = read_secret_entry(secret, ENTRY).unwrap_or_default();
     let records = serde_json::from_str::<Vec<Record>>(&json).ok();
-    (records.filter(|records| !records.is_empty()))
+    records
+        .filter(|records| !records.is_empty())
         .ok_or_else(|| to_invalid_secret(name, &format!("`{ENTRY}` is missing or invalid")))
 }
 
@@ -175,11 +188,15 @@ fn resolve(name: &str, records: &[Record], own: &Arc<Ca>, now: u64) -> Result<Ik
     };
     let cas: Result<Vec<_>, _> = records.iter().map(load).collect();
     let cas = cas.map_err(|error| to_invalid_secret(name, &error))?;
-    let periods = Vec::from_iter(records.iter().zip(&cas).map(|(record, ca)| CaPeriod {
-        since: record.since,
-        not_after: ca.not_after(),
-        trusted_until: record.trusted_until,
-    }));
+    let periods: Vec<_> = records
+        .iter()
+        .zip(&cas)
+        .map(|(record, ca)| CaPeriod {
+            since: record.since,
+            not_after: ca.not_after(),
+            trusted_until: record.trusted_until,
+        })
+        .collect();
     // The group's own lifetime may have been longer when its members last renewed.
     let roles = assign_roles(&periods, MAX_MEMBER_CERTIFICATE_LIFETIME_SECONDS, now);
     Ok(IkeIssuers { cas, periods, roles })

@@ -36,7 +36,8 @@ pub(super) fn read(
         let value = value.ok_or_else(|| format!("has no entry `{name}`"))?;
         Ok::<_, String>(Zeroizing::new(text::decode_lenient(&value.0).to_string()))
     };
-    let (chain, key) = (entry(TLS_CERTIFICATE_FILE)?, entry(TLS_KEY_FILE)?);
+    let chain = entry(TLS_CERTIFICATE_FILE)?;
+    let key = entry(TLS_KEY_FILE)?;
     let mut first_problem = None;
     for block in chain.split_inclusive(END_OF_CERTIFICATE) {
         let certificate = format!("{}\n", block.trim());

@@ -176,7 +176,7 @@ impl ClusterCache {
     }
 
     pub(crate) fn is_namespace_terminating(&self, name: &str) -> bool {
-        (self.namespace(name))
+        self.namespace(name)
             .is_some_and(|namespace| namespace.metadata.deletion_timestamp.is_some())
     }
 
@@ -193,8 +193,8 @@ impl ClusterCache {
     /// Returns an error message if the sidecar's `resources` violate a ResourceQuota or LimitRange
     /// in `namespace`.
     pub fn find_quota_conflict(&self, namespace: &str, resources: &Resources) -> Option<String> {
-        let (quotas, ranges) =
-            (self.quotas.in_namespace(namespace), self.limit_ranges.in_namespace(namespace));
+        let quotas = self.quotas.in_namespace(namespace);
+        let ranges = self.limit_ranges.in_namespace(namespace);
         operator_core::pods::injection::find_quota_conflict(resources, &quotas, &ranges)
             .filter(|_| self.limit_ranges.sync_state.is_namespace_synced(namespace))
     }

@@ -7,7 +7,7 @@ use std::sync::Arc;
 
 use k8s_openapi::api::apps::v1::StatefulSet;
 use k8s_openapi::api::core::v1::{PersistentVolumeClaim, Pod};
-use k8s_openapi::apimachinery::pkg::apis::meta::v1::Time;
+use k8s_openapi::apimachinery::pkg::apis::meta::v1::{ObjectMeta, Time};
 use kube::api::ListParams;
 use kube::{Api, Client};
 use operator_core::cluster::{NamespaceResources, Selection};
@@ -130,13 +130,7 @@ pub async fn check_pvc_ownership(
     let mut conflicts = Vec::new();
     for ordinal in ordinals {
         let name = names::volume_claim_name(group, ordinal);
-        let claim = kube_requests::read_metadata::<PersistentVolumeClaim>(
-            client,
-            PVC_DISPLAY_NAME,
-            namespace,
-            &name,
-        )
-        .await?;
+        let claim = read_claim(client, namespace, &name).await?;
         if claim.is_some_and(|claim| !ownership::is_key_server_pvc(group, &claim)) {
             conflicts.push(ConflictingObject {
                 kind: "PersistentVolumeClaim".to_owned(),
@@ -161,13 +155,7 @@ pub async fn infer_replicas_from_volumes(
 ) -> Result<usize, Error> {
     for ordinal in (0..MAX_REPLICAS).rev() {
         let name = names::volume_claim_name(group, ordinal);
-        let claim = kube_requests::read_metadata::<PersistentVolumeClaim>(
-            client,
-            PVC_DISPLAY_NAME,
-            namespace,
-            &name,
-        )
-        .await?;
+        let claim = read_claim(client, namespace, &name).await?;
         let is_retained = claim.is_some_and(|claim| {
             let created = claim.creation_timestamp.as_ref();
             claim.deletion_timestamp.is_none()
@@ -193,6 +181,15 @@ fn summarize_volume_claim(
         requested: requests.get("storage")?.0.clone(),
         capacity: capacity.map(|capacity| capacity.0.clone()),
     })
+}
+
+async fn read_claim(
+    client: &Client,
+    namespace: &str,
+    name: &str,
+) -> Result<Option<ObjectMeta>, Error> {
+    kube_requests::read_metadata::<PersistentVolumeClaim>(client, PVC_DISPLAY_NAME, namespace, name)
+        .await
 }
 
 #[cfg(test)]

@@ -36,7 +36,8 @@ impl PluginPolicyCache {
         if scanned_at.is_some_and(|at| requested_at.saturating_duration_since(at) <= max_age) {
             return Ok(());
         }
-        let (mut scan, started_at) = (Scan::default(), clock::now());
+        let mut scan = Scan::default();
+        let started_at = clock::now();
         while let Some(request) = scan.next_request() {
             match self.client.request(request).await {
                 Err(kube::Error::Api(status)) if scan.handle_error_status(status.code) => {}

@@ -104,8 +104,8 @@ impl SharedIndex {
         let mut done = BTreeMap::<String, (Reads, Option<Instant>)>::new();
         loop {
             changes.mark_unchanged();
-            let names =
-                self.read(|view| BTreeSet::from_iter(view.namespace_names().map(str::to_owned)));
+            let names = self
+                .read(|view| view.namespace_names().map(str::to_owned).collect::<BTreeSet<_>>());
             {
                 let index = self.lock();
                 done.retain(|name, (reads, retry_at)| {

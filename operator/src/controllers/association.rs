@@ -28,7 +28,8 @@ pub(super) async fn reconcile(
     if object.metadata.deletion_timestamp.is_some() {
         return Ok(Action::await_change());
     }
-    let (own, name) = (object.namespace().unwrap_or_default(), object.name_any());
+    let own = object.namespace().unwrap_or_default();
+    let name = object.name_any();
     let context = &state.context;
     let validation = reader.read(|view| Arc::clone(view.settings(&own)));
     let results = validation.borrow_dependent();

@@ -12,9 +12,11 @@ use kube::runtime::controller::Action;
 use kube::{Api, ResourceExt};
 use operator_core::cluster::View;
 use operator_core::cluster::member::{MemberInputs, plan_host, plan_member};
+use operator_core::feed::MembershipTopic;
+use operator_core::member_status::events::build_status_change_events;
+use operator_core::migration;
 use operator_core::objects::labels;
 use operator_core::resources::deletion::{is_in_effect, should_leave};
-use operator_core::resources::group_member::events::build_status_change_events;
 use operator_core::resources::group_sharing::{GroupKey, is_cross_namespace};
 use operator_core::resources::host;
 use operator_core::traffic::ledgers::Ledgers;
@@ -36,6 +38,8 @@ const MAX_PLUGIN_POLICY_AGE: Duration = Duration::from_secs(2);
 const FINALIZER_RETRY_INTERVAL: Duration = Duration::from_secs(2);
 /// Interval for noticing that a host has become silent, which causes no event.
 const HOST_POLL_INTERVAL: Duration = Duration::from_secs(15);
+/// Several times what it takes to read the state of a pod.
+const TURN_FOR_EACH_POD: Duration = Duration::from_micros(3);
 
 pub(super) async fn reconcile(
     member: Arc<GroupMember>,
@@ -52,6 +56,7 @@ pub(super) async fn reconcile(
     if !is_in_effect(&member.metadata) {
         return Ok(Action::await_change());
     }
+    wait_for_turn(&state, &member).await;
     let plugin_policies = &context.cache.plugin_policies;
     let replan = |joined| decide(&member, &state, &reader, joined, plan_member);
     let mut plan = replan(&[]);
@@ -76,9 +81,22 @@ pub(super) async fn reconcile(
             plugin_policies.refresh(Duration::ZERO).await?;
         }
         catch_up_with_pods(context, &member).await?;
+        catch_up::check_skipped_nodes(context, &member.namespace().unwrap_or_default()).await?;
         plan = replan(&joined);
     }
     write_status(&state, &member, &plan.status, plan.resync_interval).await
+}
+
+/// Each decision about a migration reads the state of every pod of the group. Migrations therefore
+/// take turns, so that hundreds of them together get slower instead of taking a whole CPU.
+async fn wait_for_turn(state: &ControllerState, member: &GroupMember) {
+    if member.migration().is_none_or(|migration| migration.from.is_none()) {
+        return;
+    }
+    let key = GroupKey::from_member(member);
+    let pods = state.context.with_topic(key, |topic| topic.map_or(0, MembershipTopic::pod_count));
+    let _turn = state.migration_turn.lock().await;
+    tokio::time::sleep(TURN_FOR_EACH_POD * u32::try_from(pods).unwrap_or(u32::MAX)).await;
 }
 
 /// The group's controller evicts a removed host.
@@ -112,15 +130,16 @@ fn decide<T>(
     let context = &state.context;
     let key = GroupKey::from_member(member);
     let registered = state.member_lists.get(key.namespace, key.name);
-    let quota_conflict = (context.cache).find_quota_conflict(
+    let quota_conflict = context.cache.find_quota_conflict(
         &member.namespace().unwrap_or_default(),
         &member.spec.sidecar.resources,
     );
     let is_certified =
-        (member.uid()).is_some_and(|uid| lock(&context.certified_gateways).contains(&uid));
-    let peers = match should_leave(member) {
-        true => (context.cache.members).list(|peer| GroupKey::from_member(peer) == key),
-        false => Vec::new(),
+        member.uid().is_some_and(|uid| lock(&context.certified_gateways).contains(&uid));
+    let peers = if should_leave(member) {
+        context.cache.members.list(|peer| GroupKey::from_member(peer) == key)
+    } else {
+        Vec::new()
     };
     reader.read(|view| {
         context.with_topic(key, |topic| {
@@ -131,7 +150,7 @@ fn decide<T>(
                 quota_conflict: quota_conflict.as_deref(),
                 is_certified,
                 joined,
-                peers: &Vec::from_iter(peers.iter().map(AsRef::as_ref)),
+                peers: &peers.iter().map(AsRef::as_ref).collect::<Vec<_>>(),
             };
             plan(view, &inputs, &mut lock(&context.traffic).ledgers)
         })
@@ -172,9 +191,10 @@ async fn write_status(
         let previous = previous.cloned().unwrap_or_default();
         state.publish_events(member, build_status_change_events(&previous, status)).await;
     }
-    let delay = match status.leaving == member.leaving() {
-        true => status::migration_requeue_delay(member.migration(), status.migration.as_ref()),
-        false => Some(status::NEXT_STEP_DELAY),
+    let delay = if status.leaving == member.leaving() {
+        migration::requeue_delay(member.migration(), status.migration.as_ref(), &status::now())
+    } else {
+        Some(migration::NEXT_STEP_DELAY)
     };
     Ok(Action::requeue(delay.unwrap_or_else(|| with_jitter(resync_interval))))
 }

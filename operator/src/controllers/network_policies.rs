@@ -13,7 +13,8 @@ use crate::k8s::apply::Applier;
 use crate::k8s::kube_requests;
 
 pub(super) async fn reconcile_companions(context: Context, applier: Applier) {
-    let (context, applier) = (&context, &applier);
+    let context = &context;
+    let applier = &applier;
     let operator = OperatorPods {
         namespace: &context.arguments.namespace,
         port: context.arguments.enrolment_listen.port(),

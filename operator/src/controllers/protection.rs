@@ -42,8 +42,8 @@ pub(super) async fn protect_namespaces(context: Context) {
     let Some(namespaces) = &context.cache.namespaces else {
         return;
     };
-    let (mut namespace_events, mut members) =
-        (namespaces.subscribe(), context.cache.members.subscribe());
+    let mut namespace_events = namespaces.subscribe();
+    let mut members = context.cache.members.subscribe();
     let mut deleted = BTreeSet::<String>::new();
     loop {
         let mut errors = Vec::new();
@@ -90,7 +90,8 @@ async fn protect_namespace(
     context: &Context,
     namespace: &PartialObjectMeta<Namespace>,
 ) -> Result<(), Error> {
-    let (operator_namespace, name) = (&context.arguments.namespace, namespace.name_any());
+    let operator_namespace = &context.arguments.namespace;
+    let name = namespace.name_any();
     // Read the group from the API server. The cached copy may be stale if this controller has just
     // added another namespace to the group.
     let listed = groups_api(context).list(&by_name(DEFAULT_GROUP_NAME)).await;
@@ -181,8 +182,8 @@ pub(super) async fn report_webhook_cycles(context: Context) {
             RequiredWebhooks::default()
         });
         for member in members {
-            let (name, group) =
-                (member.namespace().unwrap_or_default(), GroupKey::from_member(&member));
+            let name = member.namespace().unwrap_or_default();
+            let group = GroupKey::from_member(&member);
             let cycles =
                 find_webhook_cycles(&context, &webhooks, &name, (group.namespace, group.name));
             if let Some(namespace) = namespaces.get_cluster_scoped(&name)
@@ -196,7 +197,8 @@ pub(super) async fn report_webhook_cycles(context: Context) {
 }
 
 async fn list_required_webhooks(context: &Context) -> Result<RequiredWebhooks, Error> {
-    let (client, all) = (&context.client, ListParams::default());
+    let client = &context.client;
+    let all = ListParams::default();
     let listed = async {
         let mutating = Api::all(client.clone()).list(&all).await?;
         let validating = Api::all(client.clone()).list(&all).await?;
@@ -259,7 +261,8 @@ async fn create_resource<K: NamespacedResource + Serialize>(
     let kind = K::kind(&());
     let object = serde_json::from_value::<K>(object).map_err(kube::Error::SerdeError);
     let object = object.api_context(|| format!("build a {kind}"))?;
-    let (namespace, name) = (object.namespace().unwrap_or_default(), object.name_any());
+    let namespace = object.namespace().unwrap_or_default();
+    let name = object.name_any();
     let api = Api::<K>::namespaced(context.client.clone(), &namespace);
     let created = api.create(&PostParams::default(), &object).await;
     created.api_context(|| format!("create {kind} {namespace}/{name}"))?;

@@ -1,10 +1,10 @@
 //! State shared by the controllers, including per-group state kept between reconciles.
 
-use std::collections::{BTreeMap, BTreeSet, HashMap};
+use std::collections::HashMap;
 use std::sync::{Arc, Mutex};
 use std::time::Instant;
 
-use crds::v1alpha1::EvictedStatus;
+use operator_core::cluster::group::{CaValidity, GroupMemory};
 use operator_core::key_server::admission::KeyServerRestrictions;
 use operator_core::key_server::inputs::KeyServerDefaults;
 use operator_core::objects::events::PendingEvent;
@@ -31,6 +31,8 @@ pub(super) struct ControllerState {
     pub(super) member_lists: MemberLists,
     pub(super) defaults: KeyServerDefaults,
     pub(super) admission: KeyServerRestrictions,
+    /// Held by a migrating GroupMember while it waits for its turn to end.
+    pub(super) migration_turn: tokio::sync::Mutex<()>,
     group_states: Mutex<HashMap<(String, String), CachedGroupState>>,
 }
 
@@ -48,16 +50,9 @@ pub(super) struct CachedGroupState {
     pub(super) verified_storage: Option<(String, String)>,
     /// Time at which the key servers were first seen without a primary (Raft leader).
     pub(super) leaderless_since: Option<Instant>,
-    /// Revision number and fingerprint of the key servers' active policy.
-    pub(super) active_policy: Option<(u64, String)>,
-    /// The last fetch of the member list, as `(time, member count, version of the group keys)`.
-    pub(super) last_member_listing: Option<(Instant, u32, u64)>,
-    /// The evicted (banned) members, as last listed by the key servers.
-    pub(super) evicted: Option<EvictedStatus>,
-    /// Number of members registered with each key server, as of the last listing.
-    pub(super) members_by_key_server: BTreeMap<String, usize>,
-    /// Identities of the group's pods, including deleted pods that the key servers still list.
-    pub(super) pod_identities: BTreeSet<String>,
+    pub(super) memory: GroupMemory,
+    /// The validity of the members' CA, and when it was read.
+    pub(super) ca_validity: Option<(CaValidity, Instant)>,
     /// The last imported signing key: the Secret's `resourceVersion` and the key's fingerprint.
     pub(super) signing_key: Option<(Option<String>, Option<String>)>,
     /// The last handled manual rekey request, as recorded in the group's status.
@@ -90,6 +85,7 @@ impl ControllerState {
                 traces: context.arguments.trace_collector(),
             },
             admission: KeyServerRestrictions::default(),
+            migration_turn: tokio::sync::Mutex::default(),
             group_states: Mutex::default(),
             applier,
             context,

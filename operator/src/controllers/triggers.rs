@@ -102,7 +102,8 @@ impl WatchListenerSpawner<'_> {
         receiver: Receiver<T>,
         mut handler: impl FnMut(&WorkQueues, &ClusterCache, T) + Send + 'static,
     ) {
-        let (cache, queues) = (self.stores.clone(), self.queues.clone());
+        let cache = self.stores.clone();
+        let queues = self.queues.clone();
         let on_event = move |received| match received {
             Some(received) => handler(&queues, &cache, received),
             None => queues.enqueue_all(&cache),

@@ -76,6 +76,7 @@ impl AuthenticatedPod {
             enforces_network_policies: headers.contains_key(ENFORCES_NETWORK_POLICIES),
             supports_pair_keys: headers.contains_key(crds::pair_keys::SUPPORTS_PAIR_KEYS),
             supports_links: headers.contains_key(crds::link::SUPPORTS_LINKS),
+            supports_peer_lists: false,
             follows_feed: headers.contains_key(crds::feed::UPGRADE_PROTOCOL),
         };
         Ok(Self { key, request })
@@ -97,7 +98,7 @@ impl AuthenticatedPod {
         if !owner.runs_member_of(&pod) {
             return Err(not_node_agent_error());
         }
-        let join = |all: &[IpAddr]| Vec::from_iter(all.iter().map(IpAddr::to_string)).join(",");
+        let join = |all: &[IpAddr]| all.iter().map(IpAddr::to_string).collect::<Vec<_>>().join(",");
         let request = Caller {
             pod: fill_missing_pod_ips(pod, &join(addresses)),
             is_via_agent: matches!(owner, StreamOwner::Agent { .. }),
@@ -105,6 +106,7 @@ impl AuthenticatedPod {
             enforces_network_policies: true,
             supports_pair_keys: watch.supports_pair_keys,
             supports_links: watch.supports_links,
+            supports_peer_lists: watch.supports_peer_lists,
             follows_feed: true,
         };
         Ok(Self { key: key.clone(), request })
@@ -132,7 +134,8 @@ async fn authenticate_user(
     headers: &HeaderMap,
 ) -> Result<UserInfo, EnrolmentError> {
     let token = tokens::bearer_token(headers)?;
-    let (context, now) = (&enrolment.context, runtime::clock::now());
+    let context = &enrolment.context;
+    let now = runtime::clock::now();
     // Use a cached TokenReview only while the token's pod exists. Deleting a pod revokes its
     // tokens.
     let has_pod = |user: &UserInfo| {
@@ -203,7 +206,8 @@ pub(super) async fn authenticate_subscriber(
     enrolment: &EnrolmentState,
     headers: &HeaderMap,
 ) -> Result<AuthenticatedSubscriber, EnrolmentError> {
-    let (context, user) = (&enrolment.context, authenticate_user(enrolment, headers).await?);
+    let context = &enrolment.context;
+    let user = authenticate_user(enrolment, headers).await?;
     match node_name_from_agent_token(&user, &context.arguments.namespace) {
         Some(node) => Ok(AuthenticatedSubscriber::Agent(node)),
         None => AuthenticatedPod::from_authenticated_user(context, user, headers)
@@ -317,7 +321,7 @@ fn pod_from_token_claims(user: &UserInfo) -> Option<PodName> {
 
 /// Returns the pod from the watch cache, if its UID matches and it has an IP address.
 fn get_cached_pod(context: &Context, key: &PodName) -> Option<Arc<Workload>> {
-    let pod = (context.cache.index).read(|view| view.pod(&key.namespace, &key.name).cloned());
+    let pod = context.cache.index.read(|view| view.pod(&key.namespace, &key.name).cloned());
     pod.filter(|pod| pod.uid == key.uid && pod.pod.is_some() && !pod.addresses.is_empty())
 }
 
@@ -337,7 +341,8 @@ async fn find_pod(context: &Context, key: &PodName) -> Result<Arc<Workload>, Enr
             Ok(Arc::new(Workload::from_pod(pod)))
         }
         _ => {
-            let (namespace, name) = (&key.namespace, &key.name);
+            let namespace = &key.namespace;
+            let name = &key.name;
             let message = format!("the token's pod {namespace}/{name} no longer exists");
             Err(EnrolmentError::forbidden("PodGone", message))
         }

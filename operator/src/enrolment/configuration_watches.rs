@@ -3,7 +3,7 @@
 use std::collections::HashMap;
 use std::time::Duration;
 
-use crds::feed::{ConfigurationWatch, EncodedMessage, Response, encode};
+use crds::feed::{ConfigurationWatch, EncodedMessage, IDLE_TIMEOUT, Response, encode};
 use crds::node_member::PodName;
 use operator_core::cluster::ReportSource;
 use runtime::{clock, json_lines};
@@ -59,9 +59,12 @@ impl ConfigurationWatches {
         if self.pods.len() >= MAX_PODS_PER_STREAM {
             return;
         }
-        let (enrolment, owner) = (self.enrolment.clone(), self.owner.clone());
-        let (queue, uid) = (self.queue.clone(), pod.uid.clone());
+        let enrolment = self.enrolment.clone();
+        let owner = self.owner.clone();
+        let queue = self.queue.clone();
+        let uid = pod.uid.clone();
         let task = self.tasks.spawn(async move {
+            let mut reservation = None;
             let result = async {
                 let context = &enrolment.context;
                 let report = std::mem::take(&mut watch.report).within_limits();
@@ -71,11 +74,19 @@ impl ConfigurationWatches {
                 }
                 let caller = AuthenticatedPod::from_watch(context, &owner, &watch).await?;
                 record_report(context, &caller.key, &report, ReportSource::Feed);
-                next_for_pod(&enrolment, caller, &watch.revision, &report).await
+                let response;
+                (response, reservation) =
+                    next_for_pod(&enrolment, caller, &watch.revision, &report).await?;
+                Ok(response)
             };
             let result = result.await.map(Box::new).map_err(Into::into);
+            let line = encode(&Response::Configured { pod: uid, result });
             if let Some(queue) = queue.upgrade() {
-                let _ = queue.send(encode(&Response::Configured { pod: uid, result })).await;
+                let _ = queue.send(line).await;
+            }
+            // The member's next request shows that the line has arrived, and cancels this task.
+            if reservation.is_some() {
+                tokio::time::sleep(IDLE_TIMEOUT).await;
             }
         });
         self.pods.insert(pod.uid.clone(), (pod, task));
@@ -85,7 +96,8 @@ impl ConfigurationWatches {
     /// that of a new node agent, the pod's last report no longer holds.
     pub(super) fn handle_leave(&mut self, uid: &str) {
         let Some(pod) = self.cancel(uid) else { return };
-        let (context, owner) = (self.enrolment.context.clone(), self.owner.clone());
+        let context = self.enrolment.context.clone();
+        let owner = self.owner.clone();
         let left_at = clock::now();
         self.tasks.spawn(async move {
             tokio::time::sleep(RESTART_TIMEOUT).await;

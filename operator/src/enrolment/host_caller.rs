@@ -53,7 +53,8 @@ impl AuthenticatedHost {
         headers: &HeaderMap,
         secret: Option<&str>,
     ) -> Result<Self, EnrolmentError> {
-        let (context, token) = (&enrolment.context, bearer_token(headers)?);
+        let context = &enrolment.context;
+        let token = bearer_token(headers)?;
         let name = HostName::from_bearer_token(token)
             .ok_or_else(|| invalid_token_error("this port serves only hosts"))?;
         let member = find_member(context, &name)?;
@@ -71,7 +72,11 @@ impl AuthenticatedHost {
             hash = next;
         }
         if bound.as_ref() != Some(&hash) {
-            let join_token = (member.spec.host.as_ref().map(|it| &it.token))
+            let join_token = member
+                .spec
+                .host
+                .as_ref()
+                .map(|it| &it.token)
                 .filter(|it| {
                     secret.is_some_and(|secret| fingerprint(secret.as_bytes()) == it.sha256)
                 })

@@ -112,7 +112,8 @@ async fn subscribe(
                 "the host is not a member of this group",
             ));
         }
-        let (uid, namespace) = (host.key.uid.clone(), host.key.namespace.clone());
+        let uid = host.key.uid.clone();
+        let namespace = host.key.namespace.clone();
         Ok((StreamOwner::Host(host), Subscriber::Sidecar { uid, namespace }))
     })
     .await

@@ -67,7 +67,7 @@ fn build_state(
 /// The handshake has shown only that the client holds the key of its certificate.
 fn verify_client(link: &LinkStatus, client: &HttpClientInfo) -> anyhow::Result<()> {
     let certificate =
-        (client.certificate.as_deref()).ok_or(rustls::Error::NoCertificatesPresented)?;
+        client.certificate.as_deref().ok_or(rustls::Error::NoCertificatesPresented)?;
     let roots = Arc::new(runtime::tls::build_root_store(parse_peer_cas(link)?)?);
     let verifier =
         WebPkiClientVerifier::builder_with_provider(roots, runtime::tls::crypto_provider());

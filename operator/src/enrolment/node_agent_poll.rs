@@ -36,7 +36,7 @@ pub(super) async fn long_poll_membership_changes(
         let PodName { namespace, name, uid } = &failure.pod;
         let pod = context.cache.index.read(|view| view.pod(namespace, name).cloned());
         if let Some(pod) = pod.filter(|pod| pod.node.as_ref() == Some(&node) && pod.uid == *uid) {
-            (enrolment.pod_events).report_start_failure(&context.events, &pod, failure);
+            enrolment.pod_events.report_start_failure(&context.events, &pod, failure);
         }
     }
     let changes = next_changes(context, &node, running.pods);
@@ -62,8 +62,8 @@ async fn next_changes(context: &Context, node: &str, mut running: Vec<PodName>) 
         let (join, unknown) = reader.read(|view| compare_members(view, node, &running));
         let mut changes = Changes::default();
         let mut has_failed = false;
-        for namespace in BTreeSet::from_iter(join.iter().map(|pod| &pod.namespace)) {
-            let pods = Vec::from_iter(join.iter().filter(|pod| pod.namespace == *namespace));
+        for namespace in join.iter().map(|pod| &pod.namespace).collect::<BTreeSet<_>>() {
+            let pods: Vec<_> = join.iter().filter(|pod| pod.namespace == *namespace).collect();
             let current = join_all(pods.iter().copied().map(fetch)).await;
             let Ok(members) = list_in_effect(&context.client, namespace).await else {
                 has_failed = true;
@@ -89,9 +89,10 @@ async fn next_changes(context: &Context, node: &str, mut running: Vec<PodName>) 
             return changes;
         }
         running.retain(|pod| !deleted.contains(pod));
-        match has_failed {
-            true => tokio::time::sleep(RETRY_INTERVAL).await,
-            false => context.cache.index.changed(reader.take_reads()).await,
+        if has_failed {
+            tokio::time::sleep(RETRY_INTERVAL).await
+        } else {
+            context.cache.index.changed(reader.take_reads()).await
         }
     }
 }

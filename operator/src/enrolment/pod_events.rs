@@ -180,7 +180,8 @@ mod tests {
 
     #[test]
     fn emits_after_grace_period_and_at_most_once_per_minute() {
-        let (pod_events, start) = (PodEventPublisher::default(), Instant::now());
+        let pod_events = PodEventPublisher::default();
+        let start = Instant::now();
         let emits = |name: &str, note: &str, after: u64| {
             pod_events.should_publish_event(
                 &pod(name),
@@ -209,7 +210,8 @@ mod tests {
 
     #[test]
     fn memory_stays_bounded() {
-        let (pod_events, start) = (PodEventPublisher::default(), Instant::now());
+        let pod_events = PodEventPublisher::default();
+        let start = Instant::now();
         for number in 0..MAX_TRACKED_PODS + 10 {
             let at = start + Duration::from_millis(number as u64);
             pod_events.should_publish_event(

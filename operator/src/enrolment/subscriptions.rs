@@ -99,13 +99,17 @@ fn authorize_subscription(
 ) -> Result<Subscriber, EnrolmentError> {
     let (is_allowed, subscriber) = match peer {
         AuthenticatedSubscriber::Agent(node) => (
-            (enrolment.context.cache.index)
+            enrolment
+                .context
+                .cache
+                .index
                 .read(|view| GroupKey::parse(group).and_then(|key| view.group(key)).is_some()),
             Subscriber::Agent { node },
         ),
         AuthenticatedSubscriber::Sidecar(caller) => {
             let groups = member_config::build_for_pod(enrolment, &caller, &[])?.groups;
-            let (uid, namespace) = (caller.key.uid, caller.key.namespace);
+            let uid = caller.key.uid;
+            let namespace = caller.key.namespace;
             (groups.iter().any(|it| it.name == group), Subscriber::Sidecar { uid, namespace })
         }
     };

@@ -99,7 +99,9 @@ pub(super) fn precheck_token_claims(token: &str, now: Duration) -> Result<(), St
 /// Decodes the payload of a JWT without verifying its signature.
 fn decode_claims(token: &str) -> Option<Value> {
     let mut parts = token.split('.');
-    let (_header, claims, _signature) = (parts.next()?, parts.next()?, parts.next()?);
+    let _header = parts.next()?;
+    let claims = parts.next()?;
+    let _signature = parts.next()?;
     if parts.next().is_some() {
         return None;
     }
@@ -166,7 +168,8 @@ mod tests {
     #[tokio::test(start_paused = true)]
     async fn limiter_bounds_concurrency_and_completes_all_reviews() {
         let limiter = TokenReviewLimiter::default();
-        let (in_flight, max_in_flight) = (Cell::new(0), Cell::new(0));
+        let in_flight = Cell::new(0);
+        let max_in_flight = Cell::new(0);
         let run_review = |_| {
             limiter.run_with_permit(async {
                 in_flight.set(in_flight.get() + 1);
@@ -182,7 +185,8 @@ mod tests {
 
     #[test]
     fn review_is_cached_per_token_for_one_minute() {
-        let (cache, now) = (TokenReviewCache::default(), Instant::now());
+        let cache = TokenReviewCache::default();
+        let now = Instant::now();
         cache.insert("agent", UserInfo::default(), now);
         let is_cached =
             |token, seconds| cache.get(token, now + Duration::from_secs(seconds)).is_some();

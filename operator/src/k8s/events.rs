@@ -38,7 +38,8 @@ impl EventPublisher {
         action: &str,
         note: &str,
     ) {
-        let (namespace, name) = (object.namespace().unwrap_or_default(), object.name_any());
+        let namespace = object.namespace().unwrap_or_default();
+        let name = object.name_any();
         let object_name = format!("{namespace}/{name}");
         runtime::log_event!(message, object = object_name, note);
         self.publish(object, message, action, note).await;

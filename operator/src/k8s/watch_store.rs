@@ -53,9 +53,17 @@ pub(crate) async fn wait_for_change<K: Clone>(
     loop {
         match events.recv().await {
             Ok(event) if !is_relevant(&event) => {}
-            Ok(_) | Err(broadcast::error::RecvError::Lagged(_)) => return,
+            Ok(_) | Err(broadcast::error::RecvError::Lagged(_)) => break,
             // Wait forever. The channel closes only when the process is shutting down.
             Err(broadcast::error::RecvError::Closed) => std::future::pending().await,
+        }
+    }
+    // The caller's next pass covers the queued events too. A filter with a memory must see them.
+    loop {
+        match events.try_recv() {
+            Ok(event) => _ = is_relevant(&event),
+            Err(broadcast::error::TryRecvError::Lagged(_)) => {}
+            Err(_) => return,
         }
     }
 }
@@ -193,9 +201,10 @@ impl<K: StaticResource> WatchStore<K> {
     /// Returns the matching objects, sorted by namespace and name.
     pub fn list(&self, matches: impl Fn(&K) -> bool) -> Vec<Arc<K>> {
         let all = self.stores().flat_map(Store::state);
-        let mut found = Vec::from_iter(all.filter(|object| matches(object)));
+        let mut found: Vec<_> = all.filter(|object| matches(object)).collect();
         found.sort_by(|left, right| {
-            let (left, right) = (left.meta(), right.meta());
+            let left = left.meta();
+            let right = right.meta();
             (&left.namespace, &left.name).cmp(&(&right.namespace, &right.name))
         });
         found

@@ -78,19 +78,20 @@ impl AuditMetrics {
         }
         for (namespace, members) in &by_namespace {
             let judgement = judge(members.iter().copied(), now);
-            let is_idle = (members.iter()).all(|member| describe_absent_status(member).is_none());
+            let is_idle = members.iter().all(|member| describe_absent_status(member).is_none());
             let current = match judgement.answer {
                 Answer::Unknown if is_idle => IDLE,
                 answer => answer.as_str(),
             };
             for answer in verdicts() {
                 let labels = verdict_labels(namespace, answer);
-                (self.verdict.get_or_create(&labels)).set((answer == current).into());
+                self.verdict.get_or_create(&labels).set((answer == current).into());
             }
-            (self.missing_members.get_or_create(&namespace_label(namespace)))
+            self.missing_members
+                .get_or_create(&namespace_label(namespace))
                 .set(judgement.missing_members.try_into().unwrap_or(i64::MAX));
             for direction in DIRECTIONS {
-                drop((self.border_bytes).get_or_create(&border_labels(namespace, direction)));
+                drop(self.border_bytes.get_or_create(&border_labels(namespace, direction)));
             }
         }
         *namespaces = by_namespace.into_keys().collect();
@@ -102,7 +103,7 @@ impl AuditMetrics {
         }
         self.missing_members.remove(&namespace_label(namespace));
         for direction in DIRECTIONS {
-            (self.border_bytes).remove(&border_labels(namespace, direction));
+            self.border_bytes.remove(&border_labels(namespace, direction));
         }
     }
 
@@ -111,7 +112,8 @@ impl AuditMetrics {
             && !edge.exception.as_deref().is_some_and(is_preset_label)
         {
             let direction = DIRECTIONS[usize::from(edge.direction == FlowDirection::Outbound)];
-            (self.border_bytes.get_or_create(&border_labels(namespace, direction)))
+            self.border_bytes
+                .get_or_create(&border_labels(namespace, direction))
                 .inc_by(edge.bytes.unsigned_abs());
         }
     }

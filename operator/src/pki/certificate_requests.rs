@@ -117,7 +117,7 @@ async fn handle_csr(
         None => None,
     };
     let name_used_by_pod = context.cache.index.read(|view| {
-        (view.pod(&requested.namespace, &requested.member)).is_some_and(|pod| pod.pod.is_some())
+        view.pod(&requested.namespace, &requested.member).is_some_and(|pod| pod.pod.is_some())
     });
     let verdict = authorize_csr(
         &requested,
@@ -231,7 +231,8 @@ impl CsrResponder<'_> {
             ByteString([issued.chain.as_bytes(), issued.ca_bundle.as_bytes()].concat());
         let patch = Patch::Merge(json!({ "status": { "certificate": certificate } }));
         let requests: Api<CertificateSigningRequest> = Api::all(self.context.client.clone());
-        let (name, parameters) = (self.request.name_any(), PatchParams::default());
+        let name = self.request.name_any();
+        let parameters = PatchParams::default();
         let written = requests.patch_status(&name, &parameters, &patch).await;
         written.api_context(|| format!("update certificate request {name}"))?;
         self.record_decision(None, &message).await;
@@ -265,7 +266,8 @@ impl CsrResponder<'_> {
             "status": { "conditions": conditions },
         }));
         let requests: Api<CertificateSigningRequest> = Api::all(self.context.client.clone());
-        let (name, parameters) = (request.name_any(), PatchParams::default());
+        let name = request.name_any();
+        let parameters = PatchParams::default();
         let written = if kind == "Failed" {
             requests.patch_status(&name, &parameters, &patch).await
         } else {
@@ -278,7 +280,8 @@ impl CsrResponder<'_> {
     /// Records the decision in the metrics, the log and an Event. `rejection_reason` is `None` if a
     /// certificate was issued.
     async fn record_decision(&self, rejection_reason: Option<&'static str>, message: &str) {
-        let (context, request) = (self.context, self.request);
+        let context = self.context;
+        let request = self.request;
         let label = EnrolmentLabel {
             request: "certificate",
             outcome: rejection_reason.unwrap_or("Accepted"),

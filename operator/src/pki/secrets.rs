@@ -59,7 +59,8 @@ impl SecretReconciler {
         inputs: &KeyServerInputs,
         supports_readers: bool,
     ) -> Result<Vec<ConflictingObject>, Error> {
-        let (namespace, group) = (&inputs.namespace, &inputs.group);
+        let namespace = &inputs.namespace;
+        let group = &inputs.group;
         let updated = self.update_ike_issuers(inputs).await;
         let cas = match self.ca_store.get(namespace, group).await {
             Ok(cas) => cas,
@@ -67,10 +68,8 @@ impl SecretReconciler {
         };
         let mut conflicts = Vec::new();
         collect_name_conflicts(&mut conflicts, self.ensure_volume_encryption_key(inputs).await)?;
-        let (tls, admin) = (
-            certificates::desired_tls_certificate(inputs),
-            certificates::desired_admin_certificate(inputs),
-        );
+        let tls = certificates::desired_tls_certificate(inputs);
+        let admin = certificates::desired_admin_certificate(inputs);
         let mut tls_secrets = vec![
             (tls, names::tls_secret_name(group), CertificateUsage::Peer),
             (admin, names::admin_secret_name(group), CertificateUsage::Client),
@@ -95,7 +94,7 @@ impl SecretReconciler {
 
     /// Updates the CAs of all groups on these key servers, and returns the first error.
     async fn update_ike_issuers(&self, inputs: &KeyServerInputs) -> Result<(), CaError> {
-        let guests = (inputs.trusted_groups.iter()).filter(|group| **group != inputs.group);
+        let guests = inputs.trusted_groups.iter().filter(|group| **group != inputs.group);
         let mut result = Ok(());
         for group in [&inputs.group].into_iter().chain(guests) {
             let secret = inputs.ca_secrets.get(group).map(String::as_str);
@@ -242,7 +241,8 @@ impl SecretReconciler {
     /// Creates the key that encrypts the key servers' volumes, if it does not exist. Fails if
     /// volumes exist without the key, because a new key could not decrypt them.
     async fn ensure_volume_encryption_key(&self, inputs: &KeyServerInputs) -> Result<(), Error> {
-        let (namespace, group) = (&inputs.namespace, &inputs.group);
+        let namespace = &inputs.namespace;
+        let group = &inputs.group;
         let name = names::sealing_key_secret_name(group);
         if let Some(existing) = self.read_secret(namespace, &name).await? {
             let ownership_check =
@@ -294,7 +294,8 @@ impl SecretReconciler {
         inputs: &KeyServerInputs,
         existing: &ObjectMeta,
     ) -> Result<(), Error> {
-        let (namespace, name) = (&inputs.namespace, names::sealing_key_secret_name(&inputs.group));
+        let namespace = &inputs.namespace;
+        let name = names::sealing_key_secret_name(&inputs.group);
         let desired = secrets::build_sealing_key_secret(inputs, "").metadata.owner_references;
         if existing.owner_references == desired {
             return Ok(());

@@ -174,12 +174,14 @@ impl ServerState {
                 return Err((StatusCode::NOT_FOUND, "there is none"));
             }
             // When an apply creates an object, the API server ignores the resource version.
-            return match body["metadata"]["uid"].is_null() {
-                true => Ok(self.store(path, body, None)),
-                false => CONFLICT,
+            return if body["metadata"]["uid"].is_null() {
+                Ok(self.store(path, body, None))
+            } else {
+                CONFLICT
             };
         };
-        let (old, new) = (&existing["metadata"], &body["metadata"]);
+        let old = &existing["metadata"];
+        let new = &body["metadata"];
         if !new["resourceVersion"].is_null() && new["resourceVersion"] != old["resourceVersion"] {
             return CONFLICT;
         }
@@ -221,7 +223,8 @@ impl ServerState {
             let selector = query.get("fieldSelector").map_or("", String::as_str);
             let mut terms = selector.split(',').filter_map(|term| term.split_once('='));
             terms.all(|(key, expected)| {
-                let (field, is_negated) = (key.trim_end_matches('!'), key.ends_with('!'));
+                let field = key.trim_end_matches('!');
+                let is_negated = key.ends_with('!');
                 let is_equal = match field.split('.').fold(object, |value, key| &value[key]) {
                     Value::Null => ["", "false"].contains(&expected),
                     Value::Bool(value) => expected.parse() == Ok(*value),

@@ -126,7 +126,8 @@ impl PemBlock<'_> {
     pub(super) fn decode_der(&self) -> Result<Zeroizing<Vec<u8>>, PemError> {
         // Reuse the constant-time base64 decoder of `rustls_pki_types`. It accepts only PEM blocks
         // with a known label, so label the data `PRIVATE KEY`, whatever it contains.
-        let (begin, end) = ("-----BEGIN PRIVATE KEY-----\n", "\n-----END PRIVATE KEY-----");
+        let begin = "-----BEGIN PRIVATE KEY-----\n";
+        let end = "\n-----END PRIVATE KEY-----";
         // Reserve the full capacity, so that no reallocation leaves a copy of the key in memory.
         let length: usize = self.base64.iter().map(|part| part.len()).sum();
         let mut pem = Zeroizing::new(String::with_capacity(begin.len() + length + end.len()));

@@ -37,7 +37,8 @@ fn parse_to_der(bytes: &[u8]) -> Result<Vec<Vec<u8>>, String> {
 
 #[test]
 fn parses_certificates_in_all_common_layouts() {
-    let (one, two) = (pem(0), pem(1));
+    let one = pem(0);
+    let two = pem(1);
     let both = format!("{one}\n{two}\n");
     let forms = [
         ("as written", both.clone()),
@@ -77,7 +78,8 @@ fn parses_certificates_in_all_common_layouts() {
 
 #[test]
 fn errors_identify_corrupt_or_unexpected_content() {
-    let (one, two) = (pem(0), pem(1));
+    let one = pem(0);
+    let two = pem(1);
     let middle = one.lines().nth(3).expect("a line");
     let begin = two.lines().count() + 1;
     let end = begin + one.lines().count() - 1;

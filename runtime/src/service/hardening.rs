@@ -1,9 +1,13 @@
 //! Keeps key material out of core dumps, debuggers and swap.
 
+use std::sync::Mutex;
+
 use nix::libc;
 use nix::sys::mman::{MlockAllFlags, mlockall};
 use nix::sys::prctl;
 use nix::sys::resource::{RLIM_INFINITY, Resource, setrlimit};
+
+static IS_LOCKED: Mutex<bool> = Mutex::new(false);
 
 /// The hardening measures that were applied successfully.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -34,11 +38,29 @@ pub fn apply() -> HardeningStatus {
 /// `CAP_IPC_LOCK` is exempt from the limit, but a group member drops its capabilities after
 /// startup.
 fn lock_memory() -> bool {
+    let is_locked =
+        setrlimit(Resource::RLIMIT_MEMLOCK, RLIM_INFINITY, RLIM_INFINITY).is_ok() && lock_all();
+    *crate::lock(&IS_LOCKED) = is_locked;
+    is_locked
+}
+
+fn lock_all() -> bool {
     // Lock pages on first access (`MCL_ONFAULT`). Otherwise unused stack and heap pages would
     // become resident.
     let on_fault = MlockAllFlags::from_bits_retain(libc::MCL_ONFAULT);
-    setrlimit(Resource::RLIMIT_MEMLOCK, RLIM_INFINITY, RLIM_INFINITY).is_ok()
-        && mlockall(MlockAllFlags::MCL_CURRENT | MlockAllFlags::MCL_FUTURE | on_fault).is_ok()
+    mlockall(MlockAllFlags::MCL_CURRENT | MlockAllFlags::MCL_FUTURE | on_fault).is_ok()
+}
+
+/// Unlocks the memory for the moment of `release`, because the kernel takes no locked page back.
+#[cfg(target_env = "gnu")]
+pub(super) fn with_unlocked_memory(release: impl FnOnce()) {
+    let mut is_locked = crate::lock(&IS_LOCKED);
+    let was_unlocked = *is_locked && nix::sys::mman::munlockall().is_ok();
+    release();
+    if was_unlocked && !lock_all() {
+        *is_locked = false;
+        tracing::warn!("cannot lock the memory again; keys may be written to swap");
+    }
 }
 
 #[cfg(test)]
@@ -56,7 +78,8 @@ mod tests {
     #[test]
     fn future_mappings_are_locked_but_not_resident() {
         let hardening = apply();
-        let (locked, resident) = (proc_status_kib("VmLck"), proc_status_kib("VmRSS"));
+        let locked = proc_status_kib("VmLck");
+        let resident = proc_status_kib("VmRSS");
         // Allocate far more than concurrent tests do, so that they cannot affect the result.
         let later = std::hint::black_box(vec![0_u8; 1 << 30]);
         let half = 1 << 19;

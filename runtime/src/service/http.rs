@@ -143,7 +143,8 @@ pub(crate) async fn serve<S, F>(
         let usage = Arc::<ConnectionUsage>::default();
         let handshake = handshake(stream, peer);
         let accounting = (Arc::clone(&limiter), Arc::clone(&usage));
-        let (router, shutdown) = (router.clone(), shutdown.clone());
+        let router = router.clone();
+        let shutdown = shutdown.clone();
         let connection = async move {
             if let Some((stream, caller)) = handshake.await {
                 serve_connection(endpoint, stream, caller, router, accounting, shutdown).await;

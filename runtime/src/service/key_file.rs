@@ -12,7 +12,8 @@ const WORLD_READABLE_MODE_BIT: u32 = 0o004;
 pub fn build_world_readable_warning(file: &Path) -> Option<String> {
     let mode = std::fs::metadata(file).ok()?.permissions().mode();
     (mode & WORLD_READABLE_MODE_BIT != 0).then(|| {
-        let (quoted, file) = (shell_quote(file), file.display());
+        let quoted = shell_quote(file);
+        let file = file.display();
         format!("{file}: this key file is world-readable; run `chmod 600 {quoted}`")
     })
 }

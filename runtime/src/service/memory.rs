@@ -4,9 +4,12 @@
 //! and a TLS library's plaintext buffers. Installing [`ZeroizingAllocator`] as the global allocator
 //! erases those copies too. The cost is one write per freed byte.
 
-#![allow(unsafe_code, reason = "implementing GlobalAlloc requires unsafe code")]
+#![allow(unsafe_code, reason = "GlobalAlloc and the calls to the C library require it")]
 
 use std::alloc::{GlobalAlloc, Layout, System};
+
+use nix::libc;
+use nix::unistd::{SysconfVar, sysconf};
 
 /// A wrapper around the system allocator that zeroes memory before freeing it.
 ///
@@ -41,11 +44,57 @@ unsafe impl GlobalAlloc for ZeroizingAllocator {
     }
 }
 
-/// Zeroes 256 KiB of unused stack below the caller's frame.
+const ERASED_STACK_BYTES: usize = 256 << 10;
+/// The top of the erased stack, which stays in memory because the next calls need it.
+const KEPT_STACK_BYTES: usize = 16 << 10;
+
+/// Zeroes 256 KiB of unused stack below the caller's frame, and returns most of it to the kernel.
 ///
 /// Moves and cipher libraries can leave copies of keys in old stack frames.
+#[inline(never)]
 pub fn erase_stack() {
-    zeroize::zeroize_stack::<{ 256 * 1024 }>();
+    #[inline(never)]
+    fn erase() {
+        zeroize::zeroize_stack::<ERASED_STACK_BYTES>();
+    }
+    erase();
+
+    let Ok(Some(page @ 1..)) = sysconf(SysconfVar::PAGE_SIZE) else {
+        return;
+    };
+    let page = page as usize;
+    let frame = std::ptr::from_ref(std::hint::black_box(&page)).addr();
+    let start = (frame - ERASED_STACK_BYTES).next_multiple_of(page);
+    let end = (frame - KEPT_STACK_BYTES) / page * page;
+    let address = std::ptr::without_provenance_mut(start);
+    // Only the first advice works on locked memory, and only since Linux 5.18.
+    for advice in [libc::MADV_DONTNEED_LOCKED, libc::MADV_DONTNEED] {
+        // SAFETY: `erase` has just written to these pages, so they belong to this thread's stack.
+        // They are below every live frame, including that of `madvise`.
+        if unsafe { libc::madvise(address, end - start, advice) } == 0 {
+            break;
+        }
+    }
+}
+
+/// Tunes the allocator for a program that runs once for each pod. Call it before any thread starts.
+///
+/// By default, glibc gives each thread a heap of its own, and keeps up to twice the largest freed
+/// block at the end of each. Packet buffers get mappings of their own, so that they take no memory
+/// until they are used.
+pub fn prefer_small_heap() {
+    #[cfg(target_env = "gnu")]
+    for (parameter, value) in [(libc::M_ARENA_MAX, 1), (libc::M_MMAP_THRESHOLD, 60 << 10)] {
+        // SAFETY: `mallopt` takes no pointers, and locks the heap.
+        unsafe { libc::mallopt(parameter, value) };
+    }
+}
+
+/// Returns free pages to the kernel. By itself, glibc returns only those at the end of a heap.
+pub fn release_free_memory() {
+    #[cfg(target_env = "gnu")]
+    // SAFETY: `malloc_trim` takes no pointers, and locks the heap.
+    super::hardening::with_unlocked_memory(|| _ = unsafe { libc::malloc_trim(0) });
 }
 
 #[cfg(test)]
@@ -69,6 +118,23 @@ mod tests {
         let read = std::os::unix::fs::FileExt::read_at(&file, &mut bytes, offset);
         // The read fails if the page was unmapped, which also means that no data remains.
         read.map_or(0, |read| bytes[..read].iter().filter(|it| **it == 0xa5).count())
+    }
+
+    #[test]
+    fn an_erased_stack_takes_no_memory() {
+        let count_resident_pages = || {
+            let here = 0_u8;
+            let end = std::ptr::from_ref(std::hint::black_box(&here)).addr() - (64 << 10);
+            let start = std::ptr::without_provenance_mut((end - (128 << 10)) & !0xffff);
+            let mut pages = [0_u8; 16];
+            // SAFETY: `pages` has a byte for each page of the range, which the call does not access.
+            assert_eq!(unsafe { libc::mincore(start, 64 << 10, pages.as_mut_ptr()) }, 0);
+            pages.iter().filter(|page| *page & 1 == 1).count()
+        };
+        zeroize::zeroize_stack::<ERASED_STACK_BYTES>();
+        assert!(count_resident_pages() > 0);
+        erase_stack();
+        assert_eq!(count_resident_pages(), 0);
     }
 
     #[test]

@@ -189,7 +189,8 @@ mod tests {
             crate::log_event!(&CLOSED);
             crate::log_event!(&CLOSED);
         });
-        let (mut lines, mut file) = (String::new(), &*file);
+        let mut lines = String::new();
+        let mut file = &*file;
         file.rewind().expect("the beginning");
         file.read_to_string(&mut lines).expect("lines");
         assert_eq!(lines.lines().count(), 1, "{lines}");

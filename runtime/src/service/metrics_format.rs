@@ -19,11 +19,13 @@ impl MetricsFormat {
     /// Selects the format from a request's `Accept` headers. The classic format is the default
     /// unless OpenMetrics is explicitly accepted.
     pub fn negotiate<'a>(headers: impl IntoIterator<Item = &'a str>) -> Self {
-        let (mut open_metrics, mut classic) = (0.0, 0.0);
+        let mut open_metrics = 0.0;
+        let mut classic = 0.0;
         for range in headers.into_iter().flat_map(|header| header.split(',')) {
             let mut parts = range.split(';').map(str::trim);
             let media_type = parts.next().unwrap_or_default().to_ascii_lowercase();
-            let (mut version, mut quality) = (None, 1.0);
+            let mut version = None;
+            let mut quality = 1.0;
             for (name, value) in parts.filter_map(|part| part.split_once('=')) {
                 match name.trim().to_ascii_lowercase().as_str() {
                     "version" => version = Some(value.trim().trim_matches('"')),

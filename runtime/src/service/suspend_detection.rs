@@ -53,7 +53,8 @@ mod tests {
 
     #[test]
     fn boot_time_advances_with_the_monotonic_clock() {
-        let (boot, instant) = (since_boot(), now());
+        let boot = since_boot();
+        let instant = now();
         while now() == instant {}
         assert!(since_boot() > boot);
         assert!(boot > Duration::ZERO);

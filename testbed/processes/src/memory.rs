@@ -12,7 +12,8 @@ pub fn count_copies_in_memory(pid: u32, bytes: &[u8]) -> io::Result<usize> {
         let (range, rest) = line.split_once(' ')?;
         let (from, to) = range.split_once('-')?;
         let number = |text| u64::from_str_radix(text, 16).ok();
-        let (from, to) = (number(from)?, number(to)?);
+        let from = number(from)?;
+        let to = number(to)?;
         let length = usize::try_from(to - from).ok()?;
         rest.starts_with("rw").then_some((from, length))
     });

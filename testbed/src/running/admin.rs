@@ -72,7 +72,7 @@ impl LabAdminClient {
     ) -> Result<T, LabError> {
         let names = key_servers.iter().map(|node| node.name.as_str());
         self.try_send_request(key_servers, timeout, request)?.map_err(|error| LabError::Admin {
-            node: Vec::from_iter(names).join(", "),
+            node: names.collect::<Vec<_>>().join(", "),
             message: runtime::format_error_chain(&error),
         })
     }
@@ -125,7 +125,7 @@ impl LabAdminClient {
             .find(|candidate| candidate.policy.name == group)
             .map(|candidate| &candidate.key_servers)
             .ok_or_else(|| LabError::Usage(format!("lab `{}` has no group `{group}`", lab.name)))?;
-        let running = Vec::from_iter(lab.key_servers_of(group).filter(|it| it.is_running()));
+        let running: Vec<_> = lab.key_servers_of(group).filter(|it| it.is_running()).collect();
         if running.is_empty() {
             return Err(LabError::Usage(format!(
                 "no key server of group `{group}` is running: start the key servers with `lab heal`"

@@ -82,7 +82,8 @@ pub fn apply(
         progress.begin_step(&planned.name);
         lab.nodes.push(provisioner.provision_member(planned, &binaries)?);
         lab.save()?;
-        let (node, addresses) = (planned.name.as_str(), planned.addresses);
+        let node = planned.name.as_str();
+        let addresses = planned.addresses;
         network::attach_node(&name, &CoreRouterLink { node, addresses })?;
         start_multicast_router(lab, &binaries.plugin)?;
         node_control::start(lab.node_mut(&planned.name)?)?;

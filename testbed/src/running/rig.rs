@@ -127,7 +127,8 @@ impl Rig {
 
     /// Starts sending sequence-numbered UDP packets from one member to another.
     pub fn start_traffic(&self, from: &str, to: &str, rate: u32) -> Result<Traffic> {
-        let (from, to) = (self.lab.node(from)?, self.lab.node(to)?);
+        let from = self.lab.node(from)?;
+        let to = self.lab.node(to)?;
         Traffic::start(&TrafficConfig {
             from: (from.namespace.clone(), from.addresses.ipv4.into()),
             to: (to.namespace.clone(), to.addresses.ipv4.into()),
@@ -146,7 +147,8 @@ impl Rig {
         group: std::net::IpAddr,
         rate: u32,
     ) -> Result<Traffic> {
-        let (from, to) = (self.lab.node(from)?, self.lab.node(to)?);
+        let from = self.lab.node(from)?;
+        let to = self.lab.node(to)?;
         Traffic::start(&TrafficConfig {
             from: (from.namespace.clone(), from.addresses.ipv4.into()),
             to: (to.namespace.clone(), group),

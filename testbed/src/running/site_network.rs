@@ -56,7 +56,7 @@ pub(super) fn create_site_networks(lab: &LabName, sites: &[Site]) -> Result<(), 
                 format!("route add default via {ipv6} metric {metric}"),
             ]
         });
-        run_ip_batch(Some(namespace), &Vec::from_iter(default_routes))?;
+        run_ip_batch(Some(namespace), &default_routes.collect::<Vec<_>>())?;
     }
     // Give each route a higher metric than the previous route. The kernel then prefers the first
     // route whose link is up.

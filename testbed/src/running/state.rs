@@ -237,7 +237,7 @@ impl Lab {
         index.ok_or_else(|| LabError::UnknownNode {
             lab: self.name.to_string(),
             node: name.to_owned(),
-            known: Vec::from_iter(known.map(|node| node.name.as_str())).join(", "),
+            known: known.map(|node| node.name.as_str()).collect::<Vec<_>>().join(", "),
         })
     }
 

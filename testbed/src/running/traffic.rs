@@ -122,7 +122,8 @@ impl Traffic {
             std::thread::spawn(move || receive(&receiving, &progress))
         };
         let sender = {
-            let (progress, config) = (Arc::clone(&progress), config.clone());
+            let progress = Arc::clone(&progress);
+            let config = config.clone();
             std::thread::spawn(move || {
                 let rejected = send(&sending, to, &config, &progress);
                 progress.finished.store(true, Ordering::Release);
@@ -221,7 +222,8 @@ fn send(
     let mut packet = vec![0; config.size.max(CANARY.len() + 8)];
     packet[..CANARY.len()].copy_from_slice(CANARY);
     let start = Instant::now();
-    let (mut next, mut rejected) = (0_u64, 0_u64);
+    let mut next = 0_u64;
+    let mut rejected = 0_u64;
     let mut skipped = 0_u128;
     while !progress.stop.load(Ordering::Acquire) {
         let due = start.elapsed().as_micros() * u128::from(config.rate) / 1_000_000;
@@ -266,7 +268,8 @@ fn receive(socket: &UdpSocket, progress: &Progress) -> io::Result<ReceiveStats> 
     let mut packet = vec![0; 65_536];
     let mut received = ReceiveStats::default();
     let mut last: Option<Instant> = None;
-    let (mut distinct, mut idle_reads) = (0, 0);
+    let mut distinct = 0;
+    let mut idle_reads = 0;
     loop {
         match socket.recv(&mut packet) {
             Ok(length) => {

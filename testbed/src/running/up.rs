@@ -235,7 +235,7 @@ fn wait_for_primary_key_server(
     progress: &mut Progress,
 ) -> Result<(), LabError> {
     progress.begin_step("primary");
-    let servers = Vec::from_iter(lab.key_servers_of(&group.policy.name));
+    let servers: Vec<_> = lab.key_servers_of(&group.policy.name).collect();
     let primary: ServerStatus = wait::until("a primary", KEY_SERVER_STARTUP_TIMEOUT, || {
         wait::ensure_running(servers.iter().copied(), "a primary was being elected")?;
         let mut roles = Vec::new();
@@ -268,7 +268,7 @@ pub(super) fn push_policy(
 ) -> Result<GroupStatus, LabError> {
     let policy = &group.policy;
     progress.begin_step(&format!("policy of {}", policy.name));
-    let servers = Vec::from_iter(lab.key_servers_of(&group.policy.name));
+    let servers: Vec<_> = lab.key_servers_of(&group.policy.name).collect();
     let accepted = wait::until("the policy to be accepted", POLICY_ACCEPTANCE_TIMEOUT, || {
         wait::ensure_running(servers.iter().copied(), "the policy was being committed")?;
         let pushed =
@@ -298,7 +298,7 @@ fn wait_for_traffic_keys(
 ) -> Result<(), LabError> {
     let name = &group.policy.name;
     progress.begin_step(&format!("keys of {name}"));
-    let servers = Vec::from_iter(lab.key_servers_of(&group.policy.name));
+    let servers: Vec<_> = lab.key_servers_of(&group.policy.name).collect();
     let keys = wait::until("the first keys", POLICY_ACCEPTANCE_TIMEOUT, || {
         wait::ensure_running(servers.iter().copied(), "the keys were being generated")?;
         let status =

@@ -19,7 +19,9 @@ pub(super) fn render(coverage: &Coverage) -> String {
                 "\n## {section}\n\n| No. | Behaviour | Check | Shown by |\n|---|---|---|---|\n"
             ));
         }
-        let (number, item, check) = (row.number, &row.item, &row.check);
+        let number = row.number;
+        let item = &row.item;
+        let check = &row.check;
         let shown_by = evidence(coverage, row);
         text.push_str(&format!("| {number} | {item} | {check} | {shown_by} |\n"));
     }

@@ -59,7 +59,7 @@ impl TestResults {
         let mut all = read().unwrap_or_default().0;
         all.extend(self.0.clone());
         let lines = all.iter().map(|(name, outcome)| format!("{name}\t{}\n", outcome.name()));
-        files::write(&results_path(), String::from_iter(lines))
+        files::write(&results_path(), lines.collect::<String>())
     }
 
     /// Returns the tests that did not pass, each with its outcome.

@@ -76,7 +76,8 @@ fn write_values_docs(root: &Path) -> Result<()> {
     else {
         bail!("{}: the begin or end marker of the values table is missing", path.display());
     };
-    let (head, tail) = (&text[..begin + VALUES_BEGIN_MARKER.len()], &text[end..]);
+    let head = &text[..begin + VALUES_BEGIN_MARKER.len()];
+    let tail = &text[end..];
     fs::write(&path, format!("{head}\n{table}\n{tail}"))?;
     let page = format!(
         "<!-- Generated from charts/getvpn/values.yaml by `cargo xtask generate`. Do not edit. \

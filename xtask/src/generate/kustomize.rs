@@ -84,7 +84,8 @@ pub(crate) fn render(chart: &Path, helm: &Path, values: &[&str]) -> Result<(Stri
 /// Splits Helm's output into CRDs and other objects, and removes Helm-specific metadata.
 fn split_crds(rendered: &str) -> (String, String) {
     const HEADER: &str = "# Generated from charts/getvpn by `cargo xtask generate`. Do not edit.\n";
-    let (mut crd_yaml, mut objects) = (HEADER.to_owned(), HEADER.to_owned());
+    let mut crd_yaml = HEADER.to_owned();
+    let mut objects = HEADER.to_owned();
     for document in rendered.split("---\n") {
         let lines: Vec<String> = document.lines().filter_map(strip_helm_metadata).collect();
         let text = format!("{}\n", lines.join("\n").trim_matches('\n'));

@@ -86,7 +86,8 @@ mod tests {
     #[test]
     fn reports_changed_files_and_writes_a_copy() {
         let [root, copy] = [(); 2].map(|()| tempfile::tempdir().expect("a directory"));
-        let (root, copy) = (root.path(), copy.path());
+        let root = root.path();
+        let copy = copy.path();
         fs::create_dir_all(root.join("kept/below")).expect("directories");
         fs::write(root.join("kept/below/one"), "1").expect("file");
         fs::write(root.join("kept/two"), "2").expect("file");

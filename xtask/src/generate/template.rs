@@ -18,7 +18,8 @@ pub(crate) fn manifest_to_template(
     manifest: &str,
     options: &TemplateOptions<'_>,
 ) -> Result<String> {
-    let (origin, metadata) = (options.origin, options.metadata);
+    let origin = options.origin;
+    let metadata = options.metadata;
     if manifest.contains("{{") {
         bail!("{origin}: `{{{{` is not allowed because Helm would parse it as a template action");
     }

@@ -40,7 +40,8 @@ COPY --from=build /images/kubectl-getvpn /
         for (label, value) in recipe.labels() {
             let _ = writeln!(text, "LABEL {label}={value:?}");
         }
-        let (user, entry_point) = (recipe.user, recipe.entry_point());
+        let user = recipe.user;
+        let entry_point = recipe.entry_point();
         let _ = writeln!(text, "ENV {ENVIRONMENT}\nUSER {user}\nENTRYPOINT {entry_point:?}");
     }
     files::write(&root.join(PATH), text)

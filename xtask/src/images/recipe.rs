@@ -149,7 +149,7 @@ impl ImageRecipe {
             entry_point: self.entry_point(),
             user: self.user.to_owned(),
             environment: vec![ENVIRONMENT.to_owned()],
-            labels: BTreeMap::from_iter(labels.chain(self.labels())),
+            labels: labels.chain(self.labels()).collect::<BTreeMap<_, _>>(),
             architecture: Some(build.sysroot.architecture.name()),
             is_compressed: build.is_compressed,
         };

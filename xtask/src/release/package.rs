@@ -48,7 +48,8 @@ pub(super) const PACKAGES: [PackageRecipe; 3] = [
 impl PackageRecipe {
     /// Writes the package into `directory`.
     pub(super) fn write(&self, build: &BuildInputs<'_>, directory: &Path) -> Result<()> {
-        let (name, architecture) = (self.name, build.sysroot.architecture.name());
+        let name = self.name;
+        let architecture = build.sysroot.architecture.name();
         let tree = self.tree(build)?;
         let temp_dir = tempfile::tempdir()?;
         let unpacked = temp_dir.path().join("all");
@@ -93,7 +94,8 @@ impl PackageRecipe {
                 add(&format!("usr/lib/systemd/system/{unit}"), 0o644, text);
             }
         }
-        let (notices, licence) = (build.notices.into(), read(&root().join("LICENSE"))?);
+        let notices = build.notices.into();
+        let licence = read(&root().join("LICENSE"))?;
         add(&format!("usr/share/doc/{name}/copyright"), 0o644, notices);
         add(&format!("usr/share/doc/{name}/LICENSE"), 0o644, licence);
         Ok(tree)
@@ -141,8 +143,8 @@ mod tests {
         recipe.write(&build, temp_dir.path()).expect("a package");
         let unpacked = temp_dir.path().join("unpacked");
         let file = std::fs::read_dir(temp_dir.path()).expect("a directory").flatten();
-        let file = file.map(|entry| entry.path());
-        let file = { file }.find(|file| file.extension().is_some_and(|it| it == "deb"));
+        let mut file = file.map(|entry| entry.path());
+        let file = file.find(|file| file.extension().is_some_and(|it| it == "deb"));
         run(Command::new("dpkg-deb")
             .arg("--raw-extract")
             .args([&file.expect("a package"), &unpacked]))

@@ -122,10 +122,10 @@ const SIMULATION: &str = "(binary_id(simulation::worlds) | binary_id(cluster-sim
 const LAB: &str = "binary_id(e2e::lab)";
 const CLUSTER: &str = "binary_id(e2e::cluster)";
 /// Tests that run key servers in real time, and all tests that must run alone.
-const REAL_TIME: &str = "binary_id(keyserver::all) - test(/^(check|storage|storage_damage)::/) \
+const REAL_TIME: &str = "binary_id(keyserver::keyserver) - test(/^(check|storage|storage_damage)::/) \
     | binary_id(benchmarks::key_server_load) | test(/(^|::)alone::/)";
 /// Modules whose ignored tests need other programs, but not root.
-const TOOLS_ONLY: &str = "package(xtask) | binary_id(gdoi::all) \
+const TOOLS_ONLY: &str = "package(xtask) | binary_id(gdoi::gdoi) \
     | binary_id(keyserver) & test(/^signing_key::/)";
 const WIRE_FORMATS: &str = "test(/^interop_(esp|ike_tshark|inband_rekey|openssl)::/)";
 /// Lab tests that wait for minutes. The simulation and the alerts' rule tests cover their logic.
@@ -138,7 +138,7 @@ pub(super) const BESIDE_NEWER_NFT: &str =
 /// Unit tests of the CEL rules, which run again to show that a real API server agrees.
 const CEL_RULES: &str = "binary_id(crds::cel_rules)";
 /// Cluster tests that take minutes each. The last reads the audit log of all others.
-const LONG_SCENARIOS: &str = "test(/^(applications::quickstart|audit|company_ca|emergency_exit|gitops|hosts|key_servers|label_policy|node_failures|pair_keys|plugin_policies|routers|start_order|tenants|uninstallation|used_permissions)::alone::/)";
+const LONG_SCENARIOS: &str = "test(/^(applications::quickstart|audit|company_ca|diagnosis|emergency_exit|gitops|hosts|key_servers|label_policy|node_failures|pair_keys|plugin_policies|routers|start_order|tenants|uninstallation|used_permissions)::alone::/)";
 const OWN_CLUSTER: &str =
     "test(/^(announcements|commands|links|production|published|upgrade|vm)::/)";
 const ON_PRODUCTION: &str =

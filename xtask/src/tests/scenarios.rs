@@ -11,7 +11,7 @@ use crate::nextest::{Ignored, Stage};
 use crate::{debian, images, release};
 
 /// The tests of a host's rules, which must pass with the `nft` that the host has.
-const HOST_RULES: &str = "binary_id(gm-sidecar-member) & test(/^(requirements|kernel::nftables::(.*::)?hosts)::/) \
+const HOST_RULES: &str = "binary_id(gm-sidecar-member) & test(/^(requirements|kernel::tests::(.*::)?hosts)::/) \
     | binary_id(e2e::lab) & test(/^(netns_(directions|fail_close|gateway|nat|policy|sites)|generated_hosts)::/)";
 
 impl Runner<'_> {
@@ -41,10 +41,11 @@ impl Runner<'_> {
             let install = cluster.xtask(&[&["install", "--applications"], install].concat());
             anyhow::Ok(
                 self.run.check_command(&format!("create {name}"), &up)?
-                    && (self.run).check_command(&format!("install on {name}"), &install)?,
+                    && self.run.check_command(&format!("install on {name}"), &install)?,
             )
         };
-        let (west, east) = (TempCluster::new("getvpn-west")?, TempCluster::new("getvpn-east")?);
+        let west = TempCluster::new("getvpn-west")?;
+        let east = TempCluster::new("getvpn-east")?;
         let stages =
             [(name, "links"), ("every command, four ways", "commands")].map(|(name, module)| {
                 let stage = Stage::new(&format!("binary_id(e2e::cluster) & test(/^{module}::/)"))
@@ -55,9 +56,12 @@ impl Runner<'_> {
         let test = || {
             let apart = ["--first-node=2", "--pod-network=10.245.0.0/16"];
             let are_up = start(&west, &[], &[])? && start(&east, &apart, &["--packed"])?;
-            stages.into_iter().try_for_each(|(name, stage)| match are_up {
-                true => self.nextest.run(name, &west.configure_stage(stage)),
-                false => self.nextest.skip(&stage, "the clusters did not start"),
+            stages.into_iter().try_for_each(|(name, stage)| {
+                if are_up {
+                    self.nextest.run(name, &west.configure_stage(stage))
+                } else {
+                    self.nextest.skip(&stage, "the clusters did not start")
+                }
             })
         };
         west.remove_after(self.run, || east.remove_after(self.run, test))

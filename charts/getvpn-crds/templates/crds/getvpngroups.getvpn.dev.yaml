@@ -1760,9 +1760,9 @@ spec:
                 description: |-
                   Conditions of the group. Always present: Ready, KeyServersAvailable, PolicyAccepted,
                   SigningKeyReady, KeysCurrent. Present only while true: Reconciling, Stalled, Paused,
-                  MembersAhead, PodsLeftBehind, SecurityReduced, PlaintextSent, PlaintextDropped. Present only
-                  if `spec.migration` is set: Migrated. Present only with flow announcements: FlowsChecked.
-                  Present only with links: Linked.
+                  MembersAhead, PodsLeftBehind, SecurityReduced, PlaintextSent, PlaintextDropped, Degraded.
+                  Present only if `spec.migration` is set: Migrated. Present only with flow announcements:
+                  FlowsChecked. Present only with links: Linked.
                 items:
                   properties:
                     lastTransitionTime:
@@ -1802,7 +1802,7 @@ spec:
                   - status
                   - type
                   type: object
-                maxItems: 16
+                maxItems: 24
                 type: array
                 x-kubernetes-list-map-keys:
                 - type
@@ -1889,6 +1889,66 @@ spec:
                 - Checking
                 - Enforced
                 type: string
+              health:
+                description: What is wrong, with remedies. Absent with an earlier operator.
+                properties:
+                  expireTime:
+                    description: >-
+                      A working operator renews the list before this time. Afterwards, it says
+                      nothing.
+                    format: date-time
+                    type: string
+                  problems:
+                    description: The problems, the most urgent first.
+                    items:
+                      description: A problem and its remedy.
+                      properties:
+                        deadlineTime:
+                          description: When traffic stops, unless the problem is solved.
+                          format: date-time
+                          type: string
+                        message:
+                          description: What is wrong.
+                          maxLength: 8192
+                          type: string
+                        object:
+                          description: The affected object, as `KIND/NAME`.
+                          maxLength: 320
+                          type: string
+                        reason:
+                          description: A stable identifier of the cause.
+                          maxLength: 1024
+                          type: string
+                        remedy:
+                          description: What to do about it.
+                          maxLength: 2048
+                          type: string
+                        severity:
+                          description: |-
+                            `Error`: traffic is dropped or unencrypted, now or soon. `Warning`: something else needs
+                            attention. `Note`: advice, or something that may be intended or has ended.
+                          enum:
+                          - Error
+                          - Warning
+                          - Note
+                          type: string
+                        sinceTime:
+                          description: When it began, as far as is known.
+                          format: date-time
+                          type: string
+                      required:
+                      - message
+                      - object
+                      - reason
+                      - remedy
+                      - severity
+                      type: object
+                    maxItems: 64
+                    type: array
+                    x-kubernetes-list-type: atomic
+                required:
+                - expireTime
+                type: object
               interruptions:
                 description: >-
                   The latest times in which a namespace stopped enforcing encryption, oldest
@@ -2034,6 +2094,10 @@ spec:
                     maximum: 9007199254740991
                     minimum: 0
                     type: integer
+                  expireTime:
+                    description: Time at which the members' last traffic keys expire if no rekey follows.
+                    format: date-time
+                    type: string
                   lastRekeyAcknowledged:
                     description: >-
                       Delivery status of the last rekey in the form acknowledgements/recipients, such
@@ -2459,6 +2523,13 @@ spec:
                   waitingFor:
                     description: Description of what must happen before the next migration step.
                     maxLength: 8192
+                    type: string
+                  waitingReason:
+                    description: Why a migration waits for the user.
+                    enum:
+                    - Paused
+                    - RehearsalPassed
+                    - RehearsalFailed
                     type: string
                 required:
                 - sinceTime

@@ -986,7 +986,7 @@ spec:
                   Conditions of the GroupMember: Ready, InjectionAllowed, Registered, PolicyInSync and
                   VersionCurrent. Present only while true: SidecarTooOld, MulticastUnavailable,
                   TrafficInClear, NoMatchingPods, Gateway, PluginPolicies, PlaintextSent, PlaintextDropped,
-                  PlaintextAfterReboot, KernelFeatureMissing, Leaving.
+                  PlaintextAfterReboot, KernelFeatureMissing, Leaving, Degraded.
                   Present only if the group sets `spec.migration`: Migrated, Paused.
                 items:
                   properties:
@@ -1027,7 +1027,7 @@ spec:
                   - status
                   - type
                   type: object
-                maxItems: 16
+                maxItems: 24
                 type: array
                 x-kubernetes-list-map-keys:
                 - type
@@ -1133,6 +1133,66 @@ spec:
                 required:
                 - sinceTime
                 - updateTime
+                type: object
+              health:
+                description: What is wrong, with remedies. Absent with an earlier operator.
+                properties:
+                  expireTime:
+                    description: >-
+                      A working operator renews the list before this time. Afterwards, it says
+                      nothing.
+                    format: date-time
+                    type: string
+                  problems:
+                    description: The problems, the most urgent first.
+                    items:
+                      description: A problem and its remedy.
+                      properties:
+                        deadlineTime:
+                          description: When traffic stops, unless the problem is solved.
+                          format: date-time
+                          type: string
+                        message:
+                          description: What is wrong.
+                          maxLength: 8192
+                          type: string
+                        object:
+                          description: The affected object, as `KIND/NAME`.
+                          maxLength: 320
+                          type: string
+                        reason:
+                          description: A stable identifier of the cause.
+                          maxLength: 1024
+                          type: string
+                        remedy:
+                          description: What to do about it.
+                          maxLength: 2048
+                          type: string
+                        severity:
+                          description: |-
+                            `Error`: traffic is dropped or unencrypted, now or soon. `Warning`: something else needs
+                            attention. `Note`: advice, or something that may be intended or has ended.
+                          enum:
+                          - Error
+                          - Warning
+                          - Note
+                          type: string
+                        sinceTime:
+                          description: When it began, as far as is known.
+                          format: date-time
+                          type: string
+                      required:
+                      - message
+                      - object
+                      - reason
+                      - remedy
+                      - severity
+                      type: object
+                    maxItems: 64
+                    type: array
+                    x-kubernetes-list-type: atomic
+                required:
+                - expireTime
                 type: object
               host:
                 description: State of the gateway or VM. Present only with `spec.host`.
@@ -1259,6 +1319,13 @@ spec:
                   waitingFor:
                     description: Description of what must happen before the next migration step.
                     maxLength: 8192
+                    type: string
+                  waitingReason:
+                    description: Why a migration waits for the user.
+                    enum:
+                    - Paused
+                    - RehearsalPassed
+                    - RehearsalFailed
                     type: string
                 required:
                 - sinceTime

@@ -454,7 +454,7 @@ spec:
                   - status
                   - type
                   type: object
-                maxItems: 16
+                maxItems: 24
                 type: array
                 x-kubernetes-list-map-keys:
                 - type

@@ -27,12 +27,15 @@ pub struct GetVpnGroupStatus {
     pub observed_generation: i64,
     /// Conditions of the group. Always present: Ready, KeyServersAvailable, PolicyAccepted,
     /// SigningKeyReady, KeysCurrent. Present only while true: Reconciling, Stalled, Paused,
-    /// MembersAhead, PodsLeftBehind, SecurityReduced, PlaintextSent, PlaintextDropped. Present only
-    /// if `spec.migration` is set: Migrated. Present only with flow announcements: FlowsChecked.
-    /// Present only with links: Linked.
+    /// MembersAhead, PodsLeftBehind, SecurityReduced, PlaintextSent, PlaintextDropped, Degraded.
+    /// Present only if `spec.migration` is set: Migrated. Present only with flow announcements:
+    /// FlowsChecked. Present only with links: Linked.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     #[schemars(schema_with = "conditions_schema")]
     pub conditions: Vec<Condition>,
+    /// What is wrong, with remedies. Absent with an earlier operator.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub health: Option<crate::v1alpha1::Health>,
     /// Status of the key servers.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub key_servers: Option<KeyServersStatus>,
@@ -361,6 +364,10 @@ pub struct KeysStatus {
     #[serde(default, skip_serializing_if = "Option::is_none")]
     #[schemars(schema_with = "date_time_schema")]
     pub next_rekey_time: Option<Time>,
+    /// Time at which the members' last traffic keys expire if no rekey follows.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    #[schemars(schema_with = "date_time_schema")]
+    pub expire_time: Option<Time>,
     /// Delivery status of the last rekey in the form acknowledgements/recipients, such as `12/12`.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     #[schemars(length(max = 32))]

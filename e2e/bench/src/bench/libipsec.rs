@@ -94,7 +94,8 @@ swanctl {{ load = pem openssl random }}
 }
 
 fn swanctl_conf(endpoint: &Endpoint, peer: &Endpoint) -> String {
-    let (local_id, remote_id) = (endpoint.letter, peer.letter);
+    let local_id = endpoint.letter;
+    let remote_id = peer.letter;
     format!(
         "connections {{ bench {{
   version = 2

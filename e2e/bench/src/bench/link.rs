@@ -47,11 +47,13 @@ impl VethLink {
         let link = Self;
         let names = ENDPOINT_PAIRS.map(|(endpoint, _)| endpoint.namespace.to_owned());
         namespace::create(&names)?;
-        let (client, server) = (CLIENT.namespace, SERVER.namespace);
+        let client = CLIENT.namespace;
+        let server = SERVER.namespace;
         let pair = format!("link add {VETH_NAME} type veth peer name {VETH_NAME} netns {server}");
         ip(client, &pair, shutdown)?;
         for (endpoint, _) in ENDPOINT_PAIRS {
-            let (name, outer) = (endpoint.namespace, endpoint.outer);
+            let name = endpoint.namespace;
+            let outer = endpoint.outer;
             ip(name, "link set lo up", shutdown)?;
             ip(name, &format!("address add {outer}/24 dev {VETH_NAME}"), shutdown)?;
             ip(name, &format!("link set {VETH_NAME} mtu 1500 up"), shutdown)?;

@@ -40,8 +40,10 @@ pub(super) fn start_tunnel(binary: &Path, shutdown: &Shutdown) -> Result<Daemons
 }
 
 fn configuration(endpoint: &Endpoint, peer: &Endpoint, directory: &Path) -> String {
-    let (letter, directory) = (endpoint.letter, directory.display());
-    let (inner, outer) = (peer.inner, peer.outer);
+    let letter = endpoint.letter;
+    let directory = directory.display();
+    let inner = peer.inner;
+    let outer = peer.outer;
     format!(
         "pki:
   ca: {directory}/ca.crt

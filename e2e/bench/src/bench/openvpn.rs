@@ -41,10 +41,13 @@ pub(super) fn start_tunnel(binary: &Path, shutdown: &Shutdown) -> Result<Daemons
     for (((endpoint, peer), fingerprint), role) in
         ENDPOINT_PAIRS.into_iter().zip(peer_fingerprints).zip(roles)
     {
-        let (letter, outer) = (endpoint.letter, peer.outer);
-        let (local, remote) = (endpoint.inner, peer.inner);
+        let letter = endpoint.letter;
+        let outer = peer.outer;
+        let local = endpoint.inner;
+        let remote = peer.inner;
         let file = |kind: &str| directory.join(format!("{letter}.{kind}"));
-        let (certificate, key) = (file("pem"), file("key"));
+        let certificate = file("pem");
+        let key = file("key");
         let line = format!(
             "--dev ovpn-{letter} --dev-type tun --proto udp --remote {outer} --port 1194 --ifconfig {local} {remote} \
              {role} --cert {} --key {} --peer-fingerprint {fingerprint} --data-ciphers AES-256-GCM \

@@ -42,7 +42,8 @@ impl PodLoad {
     pub const ALL: [Self; 13] = {
         use Neighbours::{Busy, Flooding, Idle};
         use PodTraffic::{Http, NewConnections, Pgbench, Stream};
-        let (one, many) = (Http { connections: 1 }, Http { connections: 64 });
+        let one = Http { connections: 1 };
+        let many = Http { connections: 64 };
         [
             Self::new("idleHttp1", "idle, 1 connection", one, Idle),
             Self::new("idleHttp64", "idle, 64 connections", many, Idle),

@@ -72,7 +72,7 @@ fn compare(
     let nodes = nodes.map(|init| Ok(init?.pid.cast_unsigned()));
     let background = BackgroundLoad::excluding(&nodes.collect::<Result<Vec<_>>>()?);
 
-    let paths = Vec::from_iter(paths.iter().copied().map(DataPath::Pods));
+    let paths: Vec<_> = paths.iter().copied().map(DataPath::Pods).collect();
     let progress = &mut Progress::with_stderr_output();
     let measure = |index: usize, round: &mut Round, progress: &Progress| {
         for &load in loads {
@@ -84,7 +84,7 @@ fn compare(
             let flood = flood.transpose()?;
             flood.as_ref().map(traffic::start_flood).transpose()?;
             let seconds = plan.settings.stream_seconds;
-            (round.samples).push(pairs[index].take_sample(load, seconds, &background)?);
+            round.samples.push(pairs[index].take_sample(load, seconds, &background)?);
             flood.as_ref().map(traffic::stop_flood).transpose()?;
         }
         busy_loops.set_running(false)
@@ -230,8 +230,8 @@ impl<'a> Pair<'a> {
 
     /// Applies `action` to the entries of the client's flows on its node.
     fn run_conntrack(&self, action: &str) -> Result<String> {
-        let client = (self.namespace).wait_for_pod_ready(&self.role.client(), TIMEOUT)?;
-        let mut conntrack = (self.namespace.cluster).command_on_machine(NODES[0], "conntrack");
+        let client = self.namespace.wait_for_pod_ready(&self.role.client(), TIMEOUT)?;
+        let mut conntrack = self.namespace.cluster.command_on_machine(NODES[0], "conntrack");
         conntrack.args([action, "--orig-src", &client.to_string()]);
         Ok(processes::run(&mut conntrack)?)
     }
@@ -255,7 +255,8 @@ struct BusyLoops(Vec<ProcessRecord>);
 
 impl BusyLoops {
     fn start(namespace: &Namespace<'_>) -> Result<Self> {
-        let (mut all, cpus) = (Vec::new(), std::thread::available_parallelism()?.get());
+        let mut all = Vec::new();
+        let cpus = std::thread::available_parallelism()?.get();
         for (index, node) in NODES.iter().enumerate() {
             let name = format!("busy-{index}");
             namespace.apply(&manifests::busy_pod(&name, node))?;

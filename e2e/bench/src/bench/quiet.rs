@@ -117,7 +117,8 @@ mod tests {
 
     #[test]
     fn excludes_current_process() {
-        let (own, background) = (std::process::id(), BackgroundLoad::excluding(&[]));
+        let own = std::process::id();
+        let background = BackgroundLoad::excluding(&[]);
         let processes = ProcStat::read_all();
         assert!(processes.iter().any(|it| it.id == own));
         assert!(unrelated_processes(&processes, &background.own_pids).all(|it| it.id != own));

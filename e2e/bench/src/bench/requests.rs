@@ -174,7 +174,8 @@ impl<'a> Servers<'a> {
             thread::sleep(lead);
             let before = self.cpu_seconds(start)?;
             thread::sleep(duration.saturating_sub(start.elapsed()));
-            let (after, window) = (self.cpu_seconds(start)?, start.elapsed().saturating_sub(lead));
+            let after = self.cpu_seconds(start)?;
+            let window = start.elapsed().saturating_sub(lead);
             let kibibytes = self
                 .daemon_pids
                 .iter()
@@ -183,7 +184,7 @@ impl<'a> Servers<'a> {
             let output = client.join().unwrap_or_else(|panic| std::panic::resume_unwind(panic))?;
             let fields = output.lines().last().unwrap_or_default().split('\t');
             let [requests @ (1.0..), microseconds, median_microseconds, 0.0] =
-                Vec::<f64>::from_iter(fields.flat_map(str::parse))[..]
+                fields.flat_map(str::parse).collect::<Vec<f64>>()[..]
             else {
                 bail!("requests failed: {output}");
             };

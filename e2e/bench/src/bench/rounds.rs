@@ -42,7 +42,7 @@ pub struct BenchPlan {
 /// the run.
 pub fn run(plan: &BenchPlan, progress: &mut Progress, shutdown: &Shutdown) -> Result<Rounds> {
     let _lock = BenchLock::acquire()?;
-    let paths = Vec::from_iter(plan.paths.iter().map(|(path, _)| *path));
+    let paths: Vec<_> = plan.paths.iter().map(|(path, _)| *path).collect();
     alternate(&paths, plan.rounds, progress, shutdown, |index, round, progress| {
         let installed = plan.paths[index].1.as_ref();
         measure_data_path(plan, installed, round, progress, shutdown)
@@ -226,5 +226,5 @@ fn format_summary(round: &Round) -> String {
             metric.unit()
         ))
     });
-    Vec::from_iter(results.take(2)).join("; ")
+    results.take(2).collect::<Vec<_>>().join("; ")
 }

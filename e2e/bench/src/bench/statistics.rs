@@ -95,8 +95,8 @@ impl Rounds {
         };
         let rounds = self.all.iter().filter(|round| round.path == first);
         let ratios = rounds.filter_map(|round| {
-            let (numerator, denominator) =
-                (round.value(metric)?, value_in_round(second, round.number)?);
+            let numerator = round.value(metric)?;
+            let denominator = value_in_round(second, round.number)?;
             (denominator > 0.0).then(|| numerator / denominator)
         });
         let worst = if metric.higher_is_better() {

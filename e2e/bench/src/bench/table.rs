@@ -65,7 +65,8 @@ fn render_medians(rounds: &Rounds) -> String {
             if spread.rounds < 2 {
                 return median;
             }
-            let (min, max) = (metric.format_value(spread.min), metric.format_value(spread.max));
+            let min = metric.format_value(spread.min);
+            let max = metric.format_value(spread.max);
             format!("{median} ({min} to {max})")
         }));
         rows.push(row);
@@ -120,7 +121,9 @@ fn render_failures(rounds: &Rounds, missing: &[SkippedPath]) -> String {
     }
     for round in &rounds.all {
         if let Some(reason) = &round.failure {
-            let (path, number, reason) = (round.path, round.number, truncate_to_line(reason));
+            let path = round.path;
+            let number = round.number;
+            let reason = truncate_to_line(reason);
             let _ = writeln!(text, "* incomplete: {path} in round {number}: {reason}");
         }
     }

@@ -75,8 +75,8 @@ enum Command {
         #[arg(long)]
         cluster: bool,
     },
-    /// Measure the cost of pod churn for the operator and the members of a large group. Requires
-    /// root and a cluster
+    /// Measure what a large group costs the operator, the key servers and each member, with churn,
+    /// policies and a change of leader. Requires root and a new cluster
     #[command(
         after_help = "Run `cargo xtask cluster install --profile release` first, and `cargo xtask cluster down` afterwards."
     )]
@@ -243,10 +243,15 @@ async fn run(command: &Command) -> Result<bool> {
             print_report(move || pods::run(&kinds, count)).await
         }
         Command::Roster { scenarios, count } => {
-            let (scenarios, count) = (scenarios.clone(), *count);
+            let scenarios = scenarios.clone();
+            let count = *count;
             tokio::task::spawn_blocking(move || roster::run(&scenarios, count)).await?
         }
-        &Command::Feed(plan) => print_report(move || feed::run(plan)).await,
+        Command::Feed(plan) => {
+            let plan = plan.clone();
+            tokio::task::spawn_blocking(move || feed::run(plan)).await??;
+            Ok(true)
+        }
         Command::Growth { programs, cluster } => {
             let print_line = |line: &str| println!("{line}");
             if *cluster {

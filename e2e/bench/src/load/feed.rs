@@ -1,247 +1,303 @@
-//! Load test of the feed for a large group on the running cluster.
+//! Measures what a large group costs the operator and each member, on the running cluster.
 //!
-//! The API server, the operator and a few members are real. All other pods exist only as API
-//! objects on nodes without a kubelet. Simulated agents subscribe to the feed for these pods, which
-//! do not register with the key servers.
+//! The API server, the operator, the key servers and a few members are real. All other pods exist
+//! only as API objects, on nodes without a kubelet. Simulated agents follow the feed for them, and
+//! each of them enrols and registers with the key servers.
 
 mod agent;
 mod objects;
+mod real_pods;
+mod registration;
 
-use std::collections::HashMap;
-use std::fmt::Write as _;
-use std::io::{BufRead, BufReader};
-use std::net::Ipv4Addr;
-use std::sync::{Arc, Mutex};
 use std::time::{Duration, Instant};
 
-use anyhow::{Result, ensure};
-use e2e::cluster::{Cluster, NODES, OPERATOR_NAMESPACE, PodNetns, find_pod_pid, member_pod};
+use anyhow::{Context, Result, ensure};
+use e2e::cluster::{Cluster, OPERATOR_NAMESPACE, find_pod_pid};
 use futures::{StreamExt, TryStreamExt, stream};
-use netlink_sys::{Socket, protocols::NETLINK_NETFILTER};
-use runtime::lock;
-use testbed::namespace::run_in;
 
 use super::process::ResourceUsage;
-use objects::{PARALLEL_REQUESTS, PODS_PER_NAMESPACE, SimulatedCluster};
+use super::stats::{Latencies, format_millis};
+use agent::Agents;
+use objects::{PARALLEL_REQUESTS, SimulatedCluster};
+use real_pods::RealPods;
 
 const TIMEOUT: Duration = Duration::from_secs(600);
-/// The time between stopping and restarting a pod, long enough that the operator does not coalesce
-/// the two changes.
-const POD_DOWNTIME_SECONDS: u32 = 5;
-/// The namespace of the real members.
-const REAL_MEMBERS_NAMESPACE: &str = "load-members";
+/// Time for the work that follows a change, such as status updates.
+const SETTLE_TIME: Duration = Duration::from_secs(10);
+const IDLE_TIME: Duration = Duration::from_secs(20);
+const NEW_SERVICES: u32 = 20;
+const MIB: f64 = (1 << 20) as f64;
 
 /// The scale and duration of a feed load test.
-#[derive(Clone, Copy, clap::Args)]
+#[derive(Clone, clap::Args)]
 pub struct FeedPlan {
-    /// Number of namespaces, each with 50 simulated pods and 5 Services. A simulated node has 100
-    /// pods
-    #[arg(long, default_value_t = 100, value_parser = clap::value_parser!(u32).range(1..=300))]
-    namespaces: u32,
-    /// Number of real members
-    #[arg(long, default_value_t = 20, value_parser = clap::value_parser!(u32).range(2..=100))]
+    /// Sizes to measure, as rising numbers of namespaces. Each has 50 simulated pods and 17 Services.
+    /// A simulated node has 100 pods
+    #[arg(long, default_value = "6,60", value_delimiter = ',', value_parser = clap::value_parser!(u32).range(2..=320))]
+    namespaces: Vec<u32>,
+    /// Number of real members, which share a node
+    #[arg(long, default_value_t = 20, value_parser = clap::value_parser!(u32).range(2..=80))]
     members: u32,
-    /// Pod stops and starts per second. Each also updates an EndpointSlice
-    #[arg(long, default_value_t = 50, value_parser = clap::value_parser!(u32).range(1..=500))]
+    /// Pods that are replaced per second. Each also updates an EndpointSlice
+    #[arg(long, default_value_t = 2, value_parser = clap::value_parser!(u32).range(1..=500))]
     rate: u32,
-    /// Duration of the pod churn in seconds
-    #[arg(long, default_value_t = 60, value_parser = clap::value_parser!(u32).range(1..=600))]
+    /// Duration of each kind of pod churn in seconds
+    #[arg(long, default_value_t = 20, value_parser = clap::value_parser!(u32).range(1..=600))]
     seconds: u32,
 }
 
-/// Runs the load test and returns its report. The Kubernetes objects are left in place for later
-/// runs to reuse.
-pub fn run(plan: FeedPlan) -> Result<String> {
-    ensure!(
-        plan.rate * POD_DOWNTIME_SECONDS <= plan.namespaces * PODS_PER_NAMESPACE,
-        "there are too few pods for this rate; lower --rate or raise --namespaces"
-    );
+struct Load<'a> {
+    cluster: &'a Cluster,
+    plan: FeedPlan,
+    population: SimulatedCluster,
+    agents: Agents,
+    real: RealPods<'a>,
+    /// The CPU time that an idle second takes.
+    idle: CpuTimes,
+}
+
+/// CPU times in milliseconds.
+#[derive(Clone, Copy, Default)]
+struct CpuTimes {
+    operators: f64,
+    key_servers: f64,
+    member: f64,
+}
+
+/// Runs the load test on a new cluster, and prints each figure when it has been measured.
+pub fn run(plan: FeedPlan) -> Result<()> {
+    ensure!(plan.namespaces.is_sorted(), "list --namespaces in rising order");
     let cluster = Cluster::connect()?;
-    let networks = start_members(&cluster, plan.members)?;
-    // Observing a member's nftables makes its kernel build a notification for each change. So
-    // measure the delay on one half of the members, and the resource usage on the other half.
-    let (observed, unobserved) = networks.split_at(networks.len() / 2);
-    let members = unobserved.iter().map(find_member_pid).collect::<Result<Vec<_>>>()?;
-    let baseline = ResourceUsage::from_pids(&members)?;
-    let population = cluster
-        .with_client(async |client| SimulatedCluster::create(client, plan.namespaces).await)?;
-    let agents = agent::start(&cluster, &population)?;
-    let rosters = observed.iter().map(watch_roster).collect::<Result<Vec<_>>>()?;
-    let process = |pod| Ok(find_pod_pid(pod, Some("operator"))?.cast_unsigned());
-    let pods = cluster.operator_pods()?;
-    let operators = pods.iter().map(process).collect::<Result<Vec<_>>>()?;
-    let usage = || {
-        let each = operators.chunks(1).map(ResourceUsage::from_pids).collect::<Result<Vec<_>>>();
-        anyhow::Ok((ResourceUsage::from_pids(&members)?, each?))
+    let real = RealPods::start(&cluster, plan.members)?;
+    let mut load = Load {
+        agents: Agents::start(&cluster)?,
+        cluster: &cluster,
+        plan: plan.clone(),
+        population: SimulatedCluster::default(),
+        real,
+        idle: CpuTimes::default(),
     };
-
-    let traffic = measure_traffic(&cluster, &operators, || agents.send_traffic(&population))?;
-    let (reviews, before, started) = (token_reviews(&cluster)?, usage()?, Instant::now());
-    let changes = cluster.with_client(async |client| {
-        let change = async |number: u32| {
-            let due = started + Duration::from_secs(number.into()) / plan.rate;
-            tokio::time::sleep_until(due.into()).await;
-            let per_phase = plan.rate * POD_DOWNTIME_SECONDS;
-            let (phase, offset) = (number / per_phase, number % per_phase);
-            let (pod, running) = (population.pod(phase / 2 * per_phase + offset), phase % 2 == 1);
-            let sent = Instant::now();
-            pod.set_running(client, running).await?;
-            agents.announce(pod, running)?;
-            anyhow::Ok((pod.address, sent))
-        };
-        // Limit concurrency. Otherwise a short stall opens so many connections that the API server
-        // stops responding.
-        let all =
-            stream::iter(0..plan.rate * plan.seconds.next_multiple_of(2 * POD_DOWNTIME_SECONDS));
-        all.map(change).buffer_unordered(PARALLEL_REQUESTS).try_collect::<Vec<_>>().await
-    })?;
-    let (after, elapsed) = (usage()?, started.elapsed().as_secs_f64());
-    let reviews = token_reviews(&cluster)?.saturating_sub(reviews);
-    let mut delays =
-        Cluster::wait_for("every change to reach every kernel", Duration::from_secs(30), || {
-            let all = rosters.iter().flat_map(|roster| {
-                changes.iter().map(|(address, sent)| {
-                    lock(roster)
-                        .get(address)?
-                        .iter()
-                        .find_map(|at| at.checked_duration_since(*sent))
-                })
-            });
-            Ok(all.collect::<Option<Vec<_>>>())
-        })?;
-    delays.sort_unstable();
-
-    let cpu = |before: &ResourceUsage, after: &ResourceUsage| {
-        (after.cpu_time - before.cpu_time).as_secs_f64() / elapsed
-    };
-    let (megabytes, count) =
-        (|usage: &ResourceUsage| usage.rss_bytes as f64 / 1e6, members.len() as f64);
-    let mut report = format!(
-        "{} pods, {} agents, {} real members: {} changes in {elapsed:.1} s, {reviews} TokenReviews\n",
-        plan.namespaces * PODS_PER_NAMESPACE,
-        population.tokens.len(),
-        plan.members,
-        changes.len()
-    );
-    for (before, after) in before.1.iter().zip(&after.1) {
-        writeln!(
-            report,
-            "operator: {:.3} cores, {:.0} MB, of which {:.0} MB anonymous; peak {:.0} MB",
-            cpu(before, after),
-            megabytes(after),
-            after.anonymous_bytes as f64 / 1e6,
-            after.peak_rss_bytes as f64 / 1e6
-        )?;
+    println!("{} real members alone", plan.members);
+    load.print_memory("memory")?;
+    for namespaces in plan.namespaces {
+        load.grow(namespaces)?;
+        load.measure()?;
     }
-    let growth = (megabytes(&after.0) - megabytes(&baseline)) / count;
-    writeln!(
-        report,
-        "member: {:.1} ms/s, {growth:.1} MB more than at the start",
-        cpu(&before.0, &after.0) * 1e3 / count
-    )?;
-    let [median, p99] = [50, 99].map(|percent| delays[delays.len() * percent / 100].as_millis());
-    writeln!(
-        report,
-        "from the API request to the kernel: median {median} ms, 99 % within {p99} ms"
-    )?;
-    Ok(report + &traffic)
+    Ok(())
 }
 
-/// Measures what the members' traffic counts cost all `operators` together, and the report's time.
-fn measure_traffic(
-    cluster: &Cluster,
-    operators: &[u32],
-    send: impl Fn() -> Result<()>,
-) -> Result<String> {
-    let (before, started) = (ResourceUsage::from_pids(operators)?, Instant::now());
-    (0..4).try_for_each(|_| send())?;
-    let after = ResourceUsage::from_pids(operators)?;
-    let cores = (after.cpu_time - before.cpu_time).div_duration_f64(started.elapsed());
-    let (plugin, started) = (e2e::program::bin_dir(None)?.join("kubectl-getvpn"), Instant::now());
-    let mut command = std::process::Command::new(&plugin);
-    command
-        .env("KUBECONFIG", cluster.paths.kubeconfig())
-        .args(["report", "-o"])
-        .arg(plugin.with_file_name("load.html"));
-    let output = processes::run(&mut command)?;
-    Ok(format!(
-        "with traffic counts, all operators: {:+.0} MB, {cores:.3} cores; report: {:.1?}\n{output}",
-        (after.rss_bytes as f64 - before.rss_bytes as f64) / 1e6,
-        started.elapsed()
-    ))
-}
-
-fn start_members(cluster: &Cluster, count: u32) -> Result<Vec<PodNetns>> {
-    cluster.with_client(async |client| {
-        objects::create_protected_namespace(client, REAL_MEMBERS_NAMESPACE).await
-    })?;
-    let name = |number| format!("member-{number}");
-    for (number, node) in (0..count).zip(NODES.iter().cycle()) {
-        let pod = member_pod(&name(number), "load", node, &["sleep", "86400"], "");
-        // Use a node selector instead of `nodeName`: the scheduler waits until the node has the
-        // required label, but the kubelet would not wait.
-        let pod = pod.replace("nodeName:", "nodeSelector:\n    kubernetes.io/hostname:");
-        if cluster.json(&["-n", REAL_MEMBERS_NAMESPACE, "pod", &name(number)]).is_err() {
-            Cluster::wait_for("a member pod", TIMEOUT, || {
-                cluster.apply(REAL_MEMBERS_NAMESPACE, &pod).map(Some)
+impl Load<'_> {
+    fn grow(&mut self, namespaces: u32) -> Result<()> {
+        let Self { cluster, population, agents, .. } = self;
+        let started = Instant::now();
+        let known = population.namespaces().count() as u32;
+        for known in (known..namespaces).step_by(PARALLEL_REQUESTS) {
+            let first = population.pods.len();
+            let next = namespaces.min(known + PARALLEL_REQUESTS as u32);
+            cluster.with_client(async |client| population.grow(client, next).await)?;
+            agents.add_nodes(&population.tokens)?;
+            cluster.with_client(async |_| {
+                let pods = stream::iter(&population.pods[first..]);
+                let starts = pods.map(|pod| agents.start_member(pod));
+                starts.buffer_unordered(PARALLEL_REQUESTS).try_collect::<()>().await
             })?;
         }
+        println!(
+            "{} simulated pods on {} nodes, registered after {:.0?}",
+            population.pods.len(),
+            population.tokens.len(),
+            started.elapsed()
+        );
+        // The status of each GroupMember follows within a minute.
+        std::thread::sleep(6 * SETTLE_TIME);
+        Ok(())
     }
-    cluster.kubectl(&[
-        "-n",
-        REAL_MEMBERS_NAMESPACE,
-        "wait",
-        "--for=condition=Ready",
-        "pods",
-        "--all",
-        "--timeout=600s",
-    ])?;
-    (0..count)
-        .map(|number| PodNetns::attach(cluster, REAL_MEMBERS_NAMESPACE, &name(number)))
-        .collect()
-}
 
-fn find_member_pid(network: &PodNetns) -> Result<u32> {
-    Ok(network.member_pid()?.cast_unsigned())
-}
-
-/// The times at which each address was added to or removed from a member's roster.
-type RosterEvents = Arc<Mutex<HashMap<Ipv4Addr, Vec<Instant>>>>;
-
-/// Records nftables notifications of roster changes, on a thread that runs until the process exits.
-fn watch_roster(network: &PodNetns) -> Result<RosterEvents> {
-    const NFNLGRP_NFTABLES: u32 = 7;
-    let mut socket = run_in(&network.name, || Ok(Socket::new(NETLINK_NETFILTER)))??;
-    socket.bind_auto()?;
-    socket.add_membership(NFNLGRP_NFTABLES)?;
-    let events = RosterEvents::default();
-    let shared = events.clone();
-    std::thread::spawn(move || {
-        while let Ok((bytes, _)) = socket.recv_from_full() {
-            for attribute in bytes.windows(8).step_by(4) {
-                // Match a 4-byte NFTA_DATA_VALUE, which is a roster address. The Service maps have
-                // longer keys and values.
-                if let [8, 0, 1, 0, a, b, c, d] = *attribute {
-                    lock(&shared).entry([a, b, c, d].into()).or_default().push(Instant::now());
-                }
+    fn measure(&mut self) -> Result<()> {
+        self.idle = CpuTimes::default();
+        let idle = self.measure_cpu("an idle second", IDLE_TIME.as_secs_f64(), |_| {
+            std::thread::sleep(IDLE_TIME);
+            Ok(())
+        })?;
+        self.idle = idle;
+        self.print_memory("memory")?;
+        self.churn("a replaced pod", false)?;
+        self.measure_cpu("a new Service", NEW_SERVICES.into(), |load| {
+            let population = &mut load.population;
+            for _ in 0..NEW_SERVICES {
+                load.cluster.with_client(async |client| population.add_service(client).await)?;
+                std::thread::sleep(Duration::from_secs(1) / load.plan.rate);
             }
-        }
-    });
-    Ok(events)
-}
+            Ok(())
+        })?;
+        self.churn("a replaced pod with a used address", true)?;
 
-/// Counts the operator's TokenReviews in the API server's audit logs.
-fn token_reviews(cluster: &Cluster) -> Result<usize> {
-    let (operator, mut count) = (format!("{OPERATOR_NAMESPACE}:getvpn-operator"), 0);
-    for file in std::fs::read_dir(cluster.paths.machine_dir("control").join("log"))? {
-        let file = file?;
-        if file.file_name().to_string_lossy().starts_with("audit") {
-            let lines =
-                BufReader::new(std::fs::File::open(file.path())?).lines().map_while(Result::ok);
-            count +=
-                lines.filter(|it| it.contains("/tokenreviews") && it.contains(&operator)).count();
-        }
+        self.change_leader()?;
+        self.print_memory("memory after that")?;
+
+        self.set_policies(true)?;
+        self.churn("a replaced pod under policies", false)?;
+        self.print_memory("memory under policies")?;
+        self.set_policies(false)?;
+
+        self.measure_cpu("a second with traffic counts", 60.0, |load| {
+            (0..2).for_each(|_| load.agents.send_traffic(&load.population));
+            Ok(())
+        })?;
+        self.print_memory("memory with traffic counts")?;
+        self.write_report()?;
+        println!("  {}", self.real.compare_starts()?);
+        Ok(())
     }
-    ensure!(count > 0, "the audit log has no TokenReview");
-    Ok(count)
+
+    /// Replaces pods, and prints the cost of each and the time until the kernels know the new one.
+    fn churn(&mut self, name: &str, reuses_addresses: bool) -> Result<()> {
+        let FeedPlan { rate, seconds, .. } = self.plan;
+        let mut delays = Vec::new();
+        self.measure_cpu(name, (rate * seconds).into(), |load| {
+            let started = Instant::now();
+            for number in 0..rate * seconds {
+                let due = started + Duration::from_secs(number.into()) / rate;
+                std::thread::sleep(due.saturating_duration_since(Instant::now()));
+                delays.push(load.replace_pod(reuses_addresses)?);
+            }
+            Ok(())
+        })?;
+        let delays = Latencies::new(delays);
+        let [median, most] = [delays.percentile(500), delays.max_latency()].map(format_millis);
+        println!("    from the pod's status to a member's kernel: median {median}, at most {most}");
+        Ok(())
+    }
+
+    /// One step of a rolling update. Returns the time until a real member's kernel has the new pod.
+    fn replace_pod(&mut self, reuses_address: bool) -> Result<Duration> {
+        let Self { cluster, population, agents, real, .. } = self;
+        cluster.with_client(async |client| {
+            let (old, new) = population.create_successor(client, reuses_address).await?;
+            let started = Instant::now();
+            new.set_running(client).await?;
+            agents.start_member(&new).await?;
+            let arrived = real.wait_for_roster_change(new.address, started).await?;
+            population.replace(client, &old, new).await?;
+            agents.stop_member(&old);
+            Ok(arrived - started)
+        })
+    }
+
+    /// Has every namespace accept connections only from the pods of all namespaces, or undoes that.
+    fn set_policies(&self, are_present: bool) -> Result<()> {
+        let namespaces = self.population.namespaces().chain([real_pods::NAMESPACE.to_owned()]);
+        self.cluster.with_client(async |client| {
+            let set = async |name: String| objects::set_policy(client, &name, are_present).await;
+            stream::iter(namespaces).map(set).buffered(PARALLEL_REQUESTS).try_collect::<()>().await
+        })?;
+        std::thread::sleep(3 * SETTLE_TIME);
+        Ok(())
+    }
+
+    fn change_leader(&mut self) -> Result<()> {
+        let field = "-o=jsonpath={.spec.holderIdentity}";
+        let holder = self.cluster.kubectl(&[
+            "-n",
+            OPERATOR_NAMESPACE,
+            "get",
+            "lease",
+            "getvpn-operator",
+            field,
+        ])?;
+        let pods = self.cluster.operator_pods()?;
+        let mut names = pods.iter().filter_map(|pod| pod["metadata"]["name"].as_str());
+        let leader = names.find(|name| holder.starts_with(name)).context("no operator leads")?;
+        let streams = self.agents.count_streams();
+        let started = Instant::now();
+        self.cluster.kubectl(&[
+            "-n",
+            OPERATOR_NAMESPACE,
+            "delete",
+            "pod",
+            leader,
+            "--wait=false",
+        ])?;
+        Cluster::wait_for("every agent to get a snapshot", TIMEOUT, || {
+            let reconnected = self.agents.count_streams() - streams;
+            Ok((reconnected >= self.population.tokens.len()).then_some(()))
+        })?;
+        self.replace_pod(false)?;
+        println!("  a change of leader: {:.1?} until a new pod is known", started.elapsed());
+        self.cluster.wait_for_rollout(OPERATOR_NAMESPACE, "deployment/getvpn-operator", TIMEOUT)?;
+        std::thread::sleep(3 * SETTLE_TIME);
+        Ok(())
+    }
+
+    fn write_report(&self) -> Result<()> {
+        let plugin = e2e::program::bin_dir(None)?.join("kubectl-getvpn");
+        let directory = tempfile::tempdir()?;
+        let started = Instant::now();
+        let mut command = std::process::Command::new(plugin);
+        command.env("KUBECONFIG", self.cluster.paths.kubeconfig());
+        // The verdict does not matter, because the simulated members answer no questions.
+        command.args(["report", "-o"]).arg(directory.path().join("load.html")).output()?;
+        ensure!(directory.path().join("load.html").exists(), "the plugin has written no report");
+        println!("  a report: {:.1?}", started.elapsed());
+        Ok(())
+    }
+
+    /// Prints and returns the CPU time for each of `count` events in `work`, beyond the idle time.
+    fn measure_cpu(
+        &mut self,
+        name: &str,
+        count: f64,
+        work: impl FnOnce(&mut Self) -> Result<()>,
+    ) -> Result<CpuTimes> {
+        let pids =
+            [self.find_pids("operator")?, self.find_pids("keyserver")?, self.real.pids.clone()];
+        let read = || -> Result<Vec<f64>> {
+            let usages = pids.iter().map(|pids| ResourceUsage::from_pids(pids));
+            usages.map(|usage| Ok(usage?.cpu_time.as_secs_f64() * 1e3)).collect()
+        };
+        let before = read()?;
+        let started = Instant::now();
+        work(self)?;
+        let after = read()?;
+        let seconds = started.elapsed().as_secs_f64();
+        let each = |used: f64, idle: f64| (used - idle * seconds) / count;
+        let times = CpuTimes {
+            operators: each(after[0] - before[0], self.idle.operators),
+            key_servers: each(after[1] - before[1], self.idle.key_servers),
+            member: each((after[2] - before[2]) / pids[2].len() as f64, self.idle.member),
+        };
+        println!(
+            "  {name}, CPU ms: operators {:.0}, key servers {:.0}, a member {:.1}",
+            times.operators, times.key_servers, times.member
+        );
+        Ok(times)
+    }
+
+    fn print_memory(&self, name: &str) -> Result<()> {
+        let largest = |program| -> Result<String> {
+            let pids = self.find_pids(program)?;
+            let each = pids.chunks(1).map(ResourceUsage::from_pids).collect::<Result<Vec<_>>>()?;
+            let usage = each.iter().max_by_key(|usage| usage.anonymous_bytes).context(program)?;
+            let [own, peak] =
+                [usage.anonymous_bytes, usage.peak_rss_bytes].map(|it| it as f64 / MIB);
+            Ok(format!("{own:.0} (peak with files {peak:.0})"))
+        };
+        let memory = self.real.read_memory()?;
+        println!(
+            "  {name}, MiB: an operator {}, a key server {}, the agent {:.1}, a member {:.1} and {:.1} in the kernel",
+            largest("operator")?,
+            largest("keyserver")?,
+            memory.agent / MIB,
+            memory.member / MIB,
+            memory.kernel / MIB,
+        );
+        Ok(())
+    }
+
+    /// Returns the processes of `program` in the operator's namespace.
+    fn find_pids(&self, program: &str) -> Result<Vec<u32>> {
+        let pods = self.cluster.items(&["-n", OPERATOR_NAMESPACE, "pods"])?;
+        let pids = pods.iter().filter_map(|pod| find_pod_pid(pod, Some(program)).ok());
+        Ok(pids.map(i32::cast_unsigned).collect())
+    }
 }

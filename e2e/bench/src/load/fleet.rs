@@ -116,7 +116,8 @@ impl Fleet {
     /// Starts all registrations and waits up to `timeout` for each to succeed or fail.
     pub async fn register(&mut self, timeout: Duration) -> RegistrationStats {
         let mut stats = RegistrationStats::default();
-        let (mut latencies, mut sender_ids) = (Vec::with_capacity(self.count), BTreeSet::new());
+        let mut latencies = Vec::with_capacity(self.count);
+        let mut sender_ids = BTreeSet::new();
         let mut key_sets = BTreeSet::new();
         let started = runtime::clock::now();
         self.permits.add_permits(self.concurrency);
@@ -157,7 +158,8 @@ impl Fleet {
         timeout: Duration,
     ) -> RekeyStats {
         let mut stats = RekeyStats::default();
-        let (mut latencies, mut key_sets) = (Vec::with_capacity(expected), BTreeSet::new());
+        let mut latencies = Vec::with_capacity(expected);
+        let mut key_sets = BTreeSet::new();
         while latencies.len() + stats.rejections.total() < expected {
             match self.next_event(started + timeout).await {
                 Some(MemberEvent::Rekeyed { at, keys }) => {
@@ -196,7 +198,7 @@ fn member_address(index: usize) -> Result<Ipv4Addr> {
 
 /// Raises the soft `RLIMIT_NOFILE` to allow one socket per member. Fails if the hard limit is too
 /// low.
-fn raise_open_file_limit(members: usize) -> Result<()> {
+pub(super) fn raise_open_file_limit(members: usize) -> Result<()> {
     let required = u64::try_from(members)? + RESERVED_FDS;
     let (soft, hard) = getrlimit(Resource::RLIMIT_NOFILE)?;
     if soft >= required {

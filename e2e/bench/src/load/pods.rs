@@ -38,7 +38,7 @@ impl PodKind {
         format!("{self:?}").to_lowercase()
     }
 
-    fn init_container(self) -> Option<Value> {
+    pub(super) fn init_container(self) -> Option<Value> {
         match self {
             Self::Init => {
                 Some(json!({ "name": "idle", "image": TOOLS_IMAGE, "command": ["true"] }))
@@ -96,15 +96,14 @@ spec: { groupRef: { name: sidecar }, placement: Node, podSelector: { matchLabels
         let single = median(&singles.collect::<Result<Vec<f64>>>()?);
         let single = single.map_or_else(String::new, |seconds| format!("{seconds:.1}"));
         let all = start_pods(&namespace, kind, SINGLE_STARTS..SINGLE_STARTS + count)?;
-        let idle = match is_first {
-            true => {
-                format!("{:.2}", (measure_cpu()? - baseline) / f64::from(SINGLE_STARTS + count))
-            }
-            false => String::new(),
+        let idle = if is_first {
+            format!("{:.2}", (measure_cpu()? - baseline) / f64::from(SINGLE_STARTS + count))
+        } else {
+            String::new()
         };
         let events =
             cluster.items(&["-n", &namespace.name, "events", "--field-selector=type=Warning"])?;
-        let reasons = BTreeSet::from_iter(events.iter().filter_map(|it| it["reason"].as_str()));
+        let reasons: BTreeSet<_> = events.iter().filter_map(|it| it["reason"].as_str()).collect();
         writeln!(
             table,
             "{name:8} {single:>10} {all:13.1} {idle:>19}   {} {}",
@@ -120,7 +119,7 @@ spec: { groupRef: { name: sidecar }, placement: Node, podSelector: { matchLabels
 /// Creates pods, and returns the seconds until all of them are ready.
 fn start_pods(namespace: &Namespace<'_>, kind: PodKind, numbers: Range<u32>) -> Result<f64> {
     let started = Instant::now();
-    let names = BTreeSet::from_iter(numbers.map(|number| format!("{}-{number}", kind.name())));
+    let names: BTreeSet<_> = numbers.map(|number| format!("{}-{number}", kind.name())).collect();
     for (name, node) in names.iter().zip(NODES.iter().cycle()) {
         let mut pod = member_pod(name, &kind.name(), node, &["sleep", "86400"], "");
         if let Some(container) = kind.init_container() {
@@ -134,17 +133,19 @@ fn start_pods(namespace: &Namespace<'_>, kind: PodKind, numbers: Range<u32>) -> 
     Ok(started.elapsed().as_secs_f64())
 }
 
+/// Returns the CPU time that the whole machine has used.
+pub(super) fn read_busy_milliseconds() -> Result<f64> {
+    let text = std::fs::read_to_string("/proc/stat")?;
+    let ticks = text.split_whitespace().skip(1).take(7).map(str::parse::<f64>);
+    let ticks = ticks.collect::<Result<Vec<_>, _>>()?;
+    // Subtract the columns `idle` and `iowait`. A tick is 10 ms.
+    Ok((ticks.iter().sum::<f64>() - ticks[3] - ticks[4]) * 10.0)
+}
+
 /// Returns the CPU usage of the whole machine in milliseconds per second.
 fn measure_cpu() -> Result<f64> {
-    let busy_milliseconds = || -> Result<f64> {
-        let text = std::fs::read_to_string("/proc/stat")?;
-        let ticks = text.split_whitespace().skip(1).take(7).map(str::parse::<f64>);
-        let ticks = ticks.collect::<Result<Vec<_>, _>>()?;
-        // Subtract the columns `idle` and `iowait`. A tick is 10 ms.
-        Ok((ticks.iter().sum::<f64>() - ticks[3] - ticks[4]) * 10.0)
-    };
     std::thread::sleep(SETTLE_TIME);
-    let before = busy_milliseconds()?;
+    let before = read_busy_milliseconds()?;
     std::thread::sleep(IDLE_TIME);
-    Ok((busy_milliseconds()? - before) / IDLE_TIME.as_secs_f64())
+    Ok((read_busy_milliseconds()? - before) / IDLE_TIME.as_secs_f64())
 }

@@ -43,6 +43,26 @@ impl ResourceUsage {
     }
 }
 
+pub(super) fn read_parent(pid: u32) -> Result<u32> {
+    let status = std::fs::read_to_string(format!("/proc/{pid}/status"))?;
+    let parent = status.lines().find_map(|line| line.strip_prefix("PPid:"));
+    Ok(parent.context("no PPid")?.trim().parse()?)
+}
+
+/// Returns the kernel memory that is charged to the cgroup of a process.
+pub(super) fn read_kernel_bytes(pid: u32) -> Result<u64> {
+    let cgroups = std::fs::read_to_string(format!("/proc/{pid}/cgroup"))?;
+    let find = |controller| cgroups.lines().find_map(|line| Some(line.split_once(controller)?.1));
+    if let Some(path) = find(":memory:") {
+        let file = format!("/sys/fs/cgroup/memory{path}/memory.kmem.usage_in_bytes");
+        return Ok(std::fs::read_to_string(file)?.trim().parse()?);
+    }
+    let path = find("0::").context("no cgroup")?;
+    let statistics = std::fs::read_to_string(format!("/sys/fs/cgroup{path}/memory.stat"))?;
+    let kernel = statistics.lines().find_map(|line| line.strip_prefix("kernel "));
+    Ok(kernel.context("memory.stat has no line `kernel`")?.parse()?)
+}
+
 /// Parses a field of `/proc/PID/status` and converts it from KiB to bytes.
 fn parse_bytes(status: &str, field: &str) -> Option<u64> {
     let line = status.lines().find_map(|line| line.strip_prefix(field)?.strip_prefix(':'))?;

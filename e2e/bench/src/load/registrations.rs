@@ -120,7 +120,7 @@ pub async fn run_against_external(plan: &Plan, external: ExternalServers) -> Res
 async fn wait_for_member_count(servers: &KeyServerCluster, registered: usize) -> Result<usize> {
     let deadline = runtime::clock::now() + MEMBER_LIST_TIMEOUT;
     loop {
-        let status = servers.primary().await?.group(GROUP_NAME).await?;
+        let status = servers.primary().await.group(GROUP_NAME).await?;
         let listed = usize::try_from(status.members)?;
         if listed >= registered || runtime::clock::now() >= deadline {
             return Ok(listed);

@@ -60,7 +60,7 @@ pub async fn run(plan: &Plan, mut on_rekey: impl FnMut(usize, &RekeyResult)) -> 
     let (servers, mut fleet, mut registrations) =
         registrations::register(&plan.registrations, plan.settings).await?;
     let pids = servers.pids();
-    let client = servers.primary().await?;
+    let client = servers.primary().await;
     let mut rekeys = Vec::with_capacity(plan.rekeys);
     for number in 0..plan.rekeys {
         let started = runtime::clock::now();

@@ -1,19 +1,21 @@
 //! The controllers and the feeds of the operator's leader.
 
-use std::collections::{BTreeMap, BTreeSet};
+mod group;
+
+use std::collections::BTreeMap;
 use std::time::{Duration, Instant};
 
 use crds::node_member::READINESS_GATE;
 use crds::v1alpha1::GroupMember;
 use operator_core::cluster::companions::plan_companions;
 use operator_core::cluster::feeds::{Feeds, Output};
-use operator_core::cluster::groups::{
-    RegisteredMembers, describe_waiting_deletion, list_admissions, observe_announcements,
+use operator_core::cluster::member::{
+    MemberInputs, has_observed, list_skipped_nodes, plan_host, plan_member,
 };
-use operator_core::cluster::member::{MemberInputs, has_observed, plan_host, plan_member};
 use operator_core::cluster::node_agents::{PodUpdate, plan_pod_updates};
 use operator_core::cluster::{Index, Object, ObjectKind, Reads, View, counts};
-use operator_core::feed::Subscriber;
+use operator_core::feed::{Subscriber, is_node_ready};
+use operator_core::migration::{NEXT_STEP_DELAY, requeue_delay};
 use operator_core::pods::injection::build_group_join_patch;
 use operator_core::pods::network_policies::OperatorPods;
 use operator_core::resources::deletion::{
@@ -22,12 +24,11 @@ use operator_core::resources::deletion::{
 use operator_core::resources::group_member::pods::{is_finished, runs_member};
 use operator_core::resources::group_sharing::GroupKey;
 use operator_core::traffic::ledgers::Ledgers;
-use serde_json::json;
 
-use super::Replica;
 use crate::Context;
-use crate::manifests::{self, GROUP, SYSTEM, injection_template, parse};
+use crate::manifests::{self, GROUP, SYSTEM, injection_template};
 use crate::stream::{self, Link, Publication, Subscription};
+use group::GroupController;
 
 const GROUP_KEY: GroupKey<'static> = GroupKey { namespace: SYSTEM, name: GROUP };
 
@@ -37,8 +38,7 @@ pub(crate) struct Leader {
     feeds: Feeds,
     streams: BTreeMap<u64, Publication>,
     ledgers: Ledgers,
-    registered: RegisteredMembers,
-    next_group_poll: Instant,
+    group: GroupController,
     /// By namespace.
     member_passes: BTreeMap<String, Pass>,
     pod_passes: BTreeMap<&'static str, Pass>,
@@ -61,8 +61,7 @@ impl Leader {
             feeds: Feeds::new(cx.clock()),
             streams: BTreeMap::new(),
             ledgers,
-            registered: RegisteredMembers::new(),
-            next_group_poll: cx.now,
+            group: GroupController::default(),
             member_passes: BTreeMap::new(),
             pod_passes: BTreeMap::new(),
         }
@@ -80,14 +79,6 @@ impl Leader {
         self.feeds.subscribe(id, GROUP_KEY.to_string(), subscriber, is_agent, cx.now);
         self.streams.insert(id, publication);
         subscription
-    }
-
-    pub(super) fn is_group_due(&mut self, cx: &mut Context) -> bool {
-        let is_due = self.next_group_poll <= cx.now;
-        if is_due {
-            self.next_group_poll = cx.after(1.0, 6.0);
-        }
-        is_due
     }
 
     pub(super) fn serve_feeds(&mut self, index: &mut Index, cx: &Context) {
@@ -120,51 +111,6 @@ impl Leader {
         }
     }
 
-    pub(super) fn reconcile_group(
-        &mut self,
-        identities: BTreeSet<String>,
-        replica: &Replica,
-        cx: &mut Context,
-    ) {
-        if !self.registered.keys().eq(&identities) {
-            let row = json!({
-                "identity": "", "registrationId": "", "address": "192.0.2.1:848", "keyServer": "", "senderIds": [],
-                "registeredUnixMs": 0, "missedRekeys": 0, "acknowledges": false,
-            });
-            self.registered =
-                identities.into_iter().map(|identity| (identity, parse(row.clone()))).collect();
-            self.member_passes.clear();
-        }
-        let Some(seen) = &replica.group else { return };
-        let Some(mut group) =
-            cx.api.group().filter(|group| group.metadata.uid == seen.metadata.uid).cloned()
-        else {
-            return;
-        };
-        let view = replica.index.view(cx.clock());
-        if seen.metadata.deletion_timestamp.is_some()
-            && describe_waiting_deletion(&view, seen).is_none()
-            && replica.members.keys().all(|namespace| has_caught_up(&view, namespace, cx))
-        {
-            cx.record("a deleted group goes", "");
-            return cx.api.delete(ObjectKind::Group, SYSTEM, GROUP);
-        }
-        let (Some(status), Some(seen_status)) = (&mut group.status, &seen.status) else {
-            return;
-        };
-        let admissions = Some(list_admissions(&view, seen));
-        let step = observe_announcements(&view, seen).and_then(|observed| observed.advance().0);
-        if (&seen_status.admissions, seen_status.flow_announcements) != (&admissions, step) {
-            cx.trace(format_args!(
-                "the group records {:?}; announcements: {step:?}",
-                Vec::from_iter(admissions.iter().flatten().map(|entry| &entry.namespace))
-            ));
-            status.admissions = admissions;
-            status.flow_announcements = step;
-            cx.api.put(Object::Group(Box::new(group)));
-        }
-    }
-
     pub(super) fn reconcile_member(
         &mut self,
         member: &GroupMember,
@@ -185,13 +131,9 @@ impl Leader {
         }
         let view = index.view(cx.clock());
         let inputs = MemberInputs {
-            member,
             topic: self.feeds.topic(GROUP_KEY),
-            registered: Some(&self.registered),
-            quota_conflict: None,
-            is_certified: false,
-            joined: &[],
-            peers: &[],
+            registered: self.group.registered.as_deref(),
+            ..MemberInputs::new(member)
         };
         let (status, mut delay) = if member.spec.host.is_some() {
             (Some(plan_host(&view, &inputs, &mut self.ledgers)), Duration::from_secs(15))
@@ -211,17 +153,22 @@ impl Leader {
                     cx.api.patch_pod(&namespace, name, &patch);
                 }
             }
-            match !plan.advances || has_caught_up(&view, &namespace, cx) {
-                true => (Some(plan.status), plan.resync_interval),
-                false => (None, Duration::from_secs(2)),
+            if !plan.advances
+                || (has_caught_up(&view, &namespace, cx)
+                    && !skips_ready_node(&view, &namespace, cx))
+            {
+                (Some(plan.status), plan.resync_interval)
+            } else {
+                (None, Duration::from_secs(2))
             }
         };
-        if let Some(status) = status {
-            if status.migration.as_ref() != member.migration()
-                || status.leaving != member.leaving()
-                || status.migration.iter().any(|migration| migration.from.is_some())
-            {
-                delay = Duration::from_secs(1);
+        if let Some(mut status) = status {
+            cx.skip_migration(member, &mut status);
+            let next = status.migration.as_ref();
+            if status.leaving != member.leaving() {
+                delay = NEXT_STEP_DELAY;
+            } else if let Some(short) = requeue_delay(member.migration(), next, &view.now.time()) {
+                delay = short;
             }
             let current = cx
                 .api
@@ -295,7 +242,13 @@ pub(super) fn update_companions(namespace: &str, index: &Index, cx: &mut Context
 
 fn has_caught_up(view: &View<'_>, namespace: &str, cx: &Context) -> bool {
     let running = cx.api.pods(namespace).filter(|pod| !is_finished(pod));
-    has_observed(view, &Vec::from_iter(running.map(|pod| pod.metadata.clone())))
+    has_observed(view, &running.map(|pod| pod.metadata.clone()).collect::<Vec<_>>())
+}
+
+fn skips_ready_node(view: &View<'_>, namespace: &str, cx: &Context) -> bool {
+    list_skipped_nodes(view, namespace).iter().any(|name| {
+        matches!(cx.api.get(ObjectKind::Node, "", name), Some(Object::Node(node)) if is_node_ready(node))
+    })
 }
 
 /// Returns whether the finalizer had to change. The change fails if `member` is outdated.
@@ -311,9 +264,10 @@ fn update_finalizer(member: &GroupMember, cx: &mut Context) -> bool {
     if must_change && cx.api.group_member(&namespace) == Some(member) {
         let mut member = member.clone();
         member.metadata.finalizers = is_needed.then(|| vec![UNPROTECT_FINALIZER.to_owned()]);
-        match is_needed || member.metadata.deletion_timestamp.is_none() {
-            true => cx.api.put(Object::Member(Box::new(member))),
-            false => cx.api.delete(ObjectKind::Member, &namespace, manifests::GROUP_MEMBER),
+        if is_needed || member.metadata.deletion_timestamp.is_none() {
+            cx.api.put(Object::Member(Box::new(member)))
+        } else {
+            cx.api.delete(ObjectKind::Member, &namespace, manifests::GROUP_MEMBER)
         }
     }
     must_change

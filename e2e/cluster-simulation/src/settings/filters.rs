@@ -1,7 +1,6 @@
 //! Switches between the two ways in which a NetworkPolicy applies to encrypted flows.
 
-use crds::announcements::AnnouncementStep::{Announcing, Checking, Enforced};
-use crds::feed::FlowDirection;
+use crds::announcements::AnnouncementStep::Enforced;
 use crds::v1alpha1::NetworkPolicyMode;
 use operator_core::cluster::{Object, ObjectKind};
 use operator_core::migration::announcements::current_step;
@@ -45,7 +44,8 @@ impl World {
 
         for switch in 0..SWITCHES {
             let group = self.cx.api.group().expect("a group");
-            let (announces, step) = (group.spec.flow_announcements.is_some(), current_step(group));
+            let announces = group.spec.flow_announcements.is_some();
+            let step = current_step(group);
             let member = self.cx.api.group_member(namespace).expect("a GroupMember");
             let enforces = member.spec.network_policies == NetworkPolicyMode::Enforce;
             // A user who gives up the only filter that has ever worked has asked for none.
@@ -90,26 +90,24 @@ impl World {
         self.cx.api.get(ObjectKind::NetworkPolicy, namespace, &companion).is_some()
     }
 
-    /// Says what is wrong with the encrypted flows between two members.
-    pub(super) fn check_filters(&self, client: usize, server: usize) -> Option<&'static str> {
-        let (client, server) = (&self.pods[client], &self.pods[server]);
-        let announces = client.filters.announcements >= Some(Announcing);
-        if announces && server.filters.announcements.is_none() {
-            return Some("is announced to the application");
+    fn has_policy(&self, pod: usize) -> bool {
+        self.cx.must_filter && self.pods[pod].namespace == CHANGED
+    }
+
+    /// Returns whether the network plugin passes an unencrypted connection to `port` of `pod`.
+    pub(crate) fn network_allows(&self, pod: usize, port: u16) -> bool {
+        port == PORT || !self.has_policy(pod)
+    }
+
+    /// Says what is wrong with the encrypted flows between two members, given that one arrives.
+    pub(super) fn check_filters(&mut self, client: usize, server: usize) -> Option<&'static str> {
+        if !self.has_policy(server) {
+            return None;
         }
-        let has_policy = self.cx.must_filter && server.namespace == CHANGED;
-        let arrives = |port| {
-            let is_announced = announces && (port == PORT || !has_policy);
-            (!has_policy || self.passes_esp())
-                && (is_announced || server.filters.announcements < Some(Checking))
-                && (server.filters.policies.as_ref()).is_none_or(|policies| {
-                    policies.allows(FlowDirection::Inbound, client.address, 6, port)
-                })
-        };
-        match (arrives(PORT), has_policy && arrives(CLOSED_PORT)) {
-            (false, _) => Some("is dropped, although the policy allows it"),
-            (_, true) => Some("arrives, although the policy denies it"),
-            _ => None,
+        if !self.passes_esp() {
+            return Some("is dropped, although the policy allows it");
         }
+        let (_, is_accepted) = self.try_connection(client, server, CLOSED_PORT);
+        is_accepted.then_some("arrives, although the policy denies it")
     }
 }

@@ -101,7 +101,8 @@ fn resolve(name: &str) -> io::Result<Value> {
 
 fn resolve_rate(name: &str, seconds: &str) -> io::Result<Value> {
     let seconds: f64 = parse_arg(seconds)?;
-    let (mut count, mut failed) = (0_u64, 0_u64);
+    let mut count = 0_u64;
+    let mut failed = 0_u64;
     let start = Instant::now();
     while start.elapsed().as_secs_f64() < seconds {
         count += 1;
@@ -199,7 +200,9 @@ fn receive_echoes(
     finished_at: &OnceLock<Instant>,
 ) -> (u64, Duration) {
     let mut seen = vec![false; usize::try_from(total.load(Ordering::Relaxed)).unwrap_or(0)];
-    let (mut received, mut max_gap, mut last) = (0, Duration::ZERO, Instant::now());
+    let mut received = 0;
+    let mut max_gap = Duration::ZERO;
+    let mut last = Instant::now();
     let keep_waiting = |last: Instant| {
         finished_at
             .get()
@@ -227,7 +230,8 @@ fn multicast_count(group: &str, port: &str, count: &str) -> io::Result<Value> {
     let (group, count): (std::net::Ipv4Addr, usize) = (parse_arg(group)?, parse_arg(count)?);
     let socket = UdpSocket::bind(("0.0.0.0", parse_arg::<u16>(port)?))?;
     socket.join_multicast_v4(&group, &std::net::Ipv4Addr::UNSPECIFIED)?;
-    let (mut seen, mut duplicates) = (std::collections::BTreeSet::new(), 0_u64);
+    let mut seen = std::collections::BTreeSet::new();
+    let mut duplicates = 0_u64;
     let mut buffer = [0u8; 2048];
     while seen.len() < count {
         let (length, _) = socket.recv_from(&mut buffer)?;
@@ -245,7 +249,9 @@ fn multicast_stream(destination: &str, rate: &str, seconds: &str) -> io::Result<
     let destination: SocketAddr = parse_arg(destination)?;
     let socket = UdpSocket::bind("0.0.0.0:0")?;
     let planned = (f64::from(rate) * seconds) as u64;
-    let (start, mut total, mut send_errors) = (Instant::now(), planned, 0_u64);
+    let start = Instant::now();
+    let mut total = planned;
+    let mut send_errors = 0_u64;
     for index in 0..planned {
         if index.is_multiple_of(u64::from(rate)) && Path::new(STOP_FILE).exists() {
             total = index;

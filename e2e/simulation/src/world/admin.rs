@@ -28,7 +28,7 @@ impl World {
                 _ => Some(policy.clone()),
             }
         });
-        for policy in Vec::from_iter(missing) {
+        for policy in missing.collect::<Vec<_>>() {
             let policy = ValidatedPolicy::try_from(policy).expect("a valid policy");
             self.send_admin_request(AdminRequest::PutGroup(Box::new(policy)));
         }

@@ -79,9 +79,11 @@ impl World {
                     }
                     let site = &mut self.sites[number];
                     let usage = SaUsage { packets: 1, bytes: LIFETIME_KILOBYTES * 990 };
-                    let used = Vec::from_iter(
-                        site.sealing_spis(self.now).into_iter().map(|spi| (Spi(spi), usage)),
-                    );
+                    let used: Vec<_> = site
+                        .sealing_spis(self.now)
+                        .into_iter()
+                        .map(|spi| (Spi(spi), usage))
+                        .collect();
                     let now = site.clock.local_time(self.now);
                     site.member.memberships_mut()[0].check_volume_limits(now, &used);
                 }

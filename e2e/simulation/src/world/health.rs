@@ -47,7 +47,8 @@ impl PrimaryKeys {
 impl World {
     /// Records the keys that a key server has in its state.
     pub(super) fn read_keys(&self, server: usize) -> PrimaryKeys {
-        let (server, mut keys) = (&self.servers[server], PrimaryKeys::default());
+        let server = &self.servers[server];
+        let mut keys = PrimaryKeys::default();
         let time = server.core.cluster_time(server.local_time(self.now));
         let groups = server.core.state().groups().iter();
         keys.pseudotimes =
@@ -160,7 +161,8 @@ impl World {
         // A delayed registration can replace a newer one. A GDOI member cannot notice that, but it
         // still gets rekeys and its Sender-ID stays reserved.
         let accepts_any_registration = self.scenario.uses_gdoi(site);
-        let (site, groups) = (&self.sites[site], self.servers[server].core.state().groups());
+        let site = &self.sites[site];
+        let groups = self.servers[server].core.state().groups();
         groups.iter().all(|(id, group)| {
             let member =
                 group.members.find_by_name(&site.identity()).filter(|it| it.epoch == group.epoch);
@@ -176,9 +178,12 @@ impl World {
         self.sites[site].member.memberships().iter().all(|membership| {
             let sa = state.group(membership.group_id()).and_then(|it| it.rekey_sa.as_ref());
             membership.rekey_spi()
-                == sa.map(|sa| match self.scenario.uses_gdoi(site) {
-                    true => derive_kek_spi(sa.spi),
-                    false => sa.spi.into(),
+                == sa.map(|sa| {
+                    if self.scenario.uses_gdoi(site) {
+                        derive_kek_spi(sa.spi)
+                    } else {
+                        sa.spi.into()
+                    }
                 })
         })
     }
@@ -231,7 +236,7 @@ impl World {
             Some("is missing a staged key")
         } else if !site.upcoming_spis(self.now).is_subset(&keys.staged) {
             Some("is going to send with a deleted key")
-        } else if site.spis().count() != BTreeSet::from_iter(site.spis()).len() {
+        } else if site.spis().count() != site.spis().collect::<BTreeSet<_>>().len() {
             Some("has two keys with one SPI")
         } else if !self.has_primary_time(number, keys) {
             Some("has a different pseudotime than the key servers")

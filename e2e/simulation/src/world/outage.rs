@@ -73,8 +73,8 @@ impl World {
         }
         self.sites[3].restart(FailureMode::FailClosed, self.now);
         self.run_until(self.now + REGISTRATION_TIMEOUT)?;
-        let (registered, rekeys) =
-            (self.coverage.get("registrations without a quorum"), self.max_generation() - rekeys);
+        let registered = self.coverage.get("registrations without a quorum");
+        let rekeys = self.max_generation() - rekeys;
 
         self.clear_faults();
         let outage_end = self.now;

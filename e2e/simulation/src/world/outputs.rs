@@ -251,7 +251,8 @@ impl World {
         }
         while let Some((index, remote)) = self.sites[number].member.poll_connect() {
             progress = true;
-            let (local, site) = (site::address(number), &mut self.sites[number]);
+            let local = site::address(number);
+            let site = &mut self.sites[number];
             let now = site.clock.local_time(self.now);
             if let Some(membership) = site.member.memberships_mut().get_mut(index) {
                 membership.connect_to_key_server(now, local, remote, &mut self.entropy);
@@ -294,8 +295,8 @@ impl World {
         while let Some(mut datagram) = self.sites[number].member.poll_transmit() {
             progress = true;
             self.checker.check_ike_datagram(&datagram)?;
-            let servers = 0..self.servers.len();
-            let to = { servers }.find(|to| server::address(*to).ip() == datagram.remote.ip());
+            let mut servers = 0..self.servers.len();
+            let to = servers.find(|to| server::address(*to).ip() == datagram.remote.ip());
             if let Some(to) = to {
                 self.hash_event("site", &datagram.payload.len().to_be_bytes());
                 if let Some(nat) = &mut self.sites[number].nat {

@@ -20,7 +20,8 @@ impl World {
                 let server = &mut self.servers[number];
                 if server.is_running(self.now) {
                     server.check_for_suspension(self.now, &mut self.entropy);
-                    let (now, unix_ms) = (server.local_time(self.now), server.unix_ms(self.now));
+                    let now = server.local_time(self.now);
+                    let unix_ms = server.unix_ms(self.now);
                     server.core.handle_datagram(
                         now,
                         unix_ms,

@@ -34,7 +34,8 @@ pub(super) fn drain(world: &World, node: Node, seconds: u32) -> Result<()> {
 
 pub(super) fn power_off(world: &World, node: Node, seconds: u32) -> Result<()> {
     let _faults = lose_getvpn_pods(world, node);
-    let (mut loss, mut boot) = (Some(world.begin(Fault::Loss(node.workloads()))), None);
+    let mut loss = Some(world.begin(Fault::Loss(node.workloads())));
+    let mut boot = None;
     up::reboot(&world.cluster.paths, &CLUSTER_CONFIG.node(node.0).name, || {
         loss = None;
         sleep(seconds);

@@ -32,7 +32,8 @@ pub(super) fn unprotect(world: &World, tiers: &[Tier], interrupt: Option<u32>) -
 /// Runs the command until it succeeds, or once if it is to be interrupted. Returns whether it
 /// succeeded.
 fn run(world: &World, verb: &str, tiers: &[Tier], interrupt: Option<u32>) -> Result<bool> {
-    let (log, first_start) = (world.output.join("commands.log"), world.now());
+    let log = world.output.join("commands.log");
+    let first_start = world.now();
     while world.now() < first_start + MAX_SECONDS {
         let mut command = world.getvpn(&[verb, "--timeout=4m", "namespace"]);
         command.args(tiers.iter().map(|tier| Twin::Protected.namespace(*tier)));

@@ -64,7 +64,7 @@ pub(super) fn suspend(world: &World, process: Process, seconds: u32) -> Result<(
         std::thread::sleep(Duration::from_millis(100));
     }
     signal(&victims, Signal::SIGCONT)?;
-    let killed = Vec::from_iter(victims.into_iter().filter(|it| !it.process.is_alive()));
+    let killed: Vec<_> = victims.into_iter().filter(|it| !it.process.is_alive()).collect();
     wait_for_kubelet(world, process, &killed)
 }
 

@@ -168,6 +168,20 @@ fn a_lasting_failure_needs_an_alert_and_a_condition() {
 }
 
 #[test]
+fn no_list_is_empty_once_a_flow_has_failed_for_two_minutes() {
+    let mut history = protected();
+    history.fail(Twin::Protected, 100..300);
+    let green = |history: &History| history.failed().into_iter().find(|it| it.0 == Check::Green);
+    let problem = |tier| State::Problem(Subject::Namespace(tier));
+    history.state(problem(Tier::Data), 110.0, 300.0);
+    assert_eq!(green(&history), Some((Check::Green, 220.0)));
+    history.state(problem(Tier::Shop), 110.0, 250.0);
+    assert_eq!(green(&history), Some((Check::Green, 251.0)));
+    history.state(problem(Tier::Front), 250.0, 300.0);
+    assert_eq!(green(&history), None);
+}
+
+#[test]
 fn a_denied_connection_must_not_succeed_while_its_rule_applies() {
     let mut history = protected();
     history.state(State::Strict(Tier::Data), 100.0, 200.0);

@@ -65,15 +65,20 @@ fn list_objects(site: &Site) -> Vec<Value> {
 fn describe(object: &Value) -> Vec<String> {
     let metadata = &object["metadata"];
     let text = |value: &Value| value.as_str().unwrap_or_default().to_owned();
-    let (kind, namespace, name) =
-        (text(&object["kind"]), text(&metadata["namespace"]), text(&metadata["name"]));
+    let kind = text(&object["kind"]);
+    let namespace = text(&metadata["namespace"]);
+    let name = text(&metadata["name"]);
     let list_marks = |field: &str, prefix: &str| {
         let entries = metadata[field].as_object().into_iter().flatten();
         let own = entries.filter(|(key, _)| key.starts_with(prefix));
-        Vec::from_iter(own.map(|(key, value)| match NUMBERED_MARKS.contains(&key.as_str()) {
-            true => key.clone(),
-            false => format!("{key}={}", text(value)),
-        }))
+        own.map(|(key, value)| {
+            if NUMBERED_MARKS.contains(&key.as_str()) {
+                key.clone()
+            } else {
+                format!("{key}={}", text(value))
+            }
+        })
+        .collect::<Vec<_>>()
     };
     let (subject, facts) = match kind.as_str() {
         "Namespace" if name.starts_with("getvpn") => (name, list_marks("labels", "pod-security")),
@@ -94,7 +99,7 @@ fn describe(object: &Value) -> Vec<String> {
             (format!("{namespace}/{name}"), facts)
         }
     };
-    Vec::from_iter(facts.iter().map(|fact| format!("{kind} {subject} {fact}")))
+    facts.iter().map(|fact| format!("{kind} {subject} {fact}")).collect::<Vec<_>>()
 }
 
 /// Lists count as sets.

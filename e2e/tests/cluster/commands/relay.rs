@@ -55,7 +55,8 @@ impl Relay {
             proxies: Vec::new(),
             directory: tempfile::tempdir().expect("a directory"),
         };
-        let (mut clusters, mut contexts) = (Vec::new(), Vec::new());
+        let mut clusters = Vec::new();
+        let mut contexts = Vec::new();
         for site in sites.both() {
             let mut proxy = e2e_cluster::kubectl::kubectl(&site.cluster.paths).expect("kubectl");
             proxy.args(["proxy", "--port=0", "--reject-paths=^$"]).stdout(Stdio::piped());
@@ -67,7 +68,8 @@ impl Relay {
             relay.proxies.push(proxy);
 
             let listener = TcpListener::bind("127.0.0.1:0").expect("a port");
-            let (name, state) = (site.name, Arc::clone(&relay.state));
+            let name = site.name;
+            let state = Arc::clone(&relay.state);
             let server = format!("http://{}", listener.local_addr().expect("an address"));
             clusters.push(json!({ "name": name, "cluster": { "server": server } }));
             contexts.push(json!({ "name": name, "context": { "cluster": name, "user": "any" } }));
@@ -134,7 +136,8 @@ fn lock(state: &Mutex<State>) -> MutexGuard<'_, State> {
 /// A client waits for each response, so a request always begins a read.
 fn forward(site: &'static str, client: TcpStream, server: TcpStream, state: &Arc<Mutex<State>>) {
     let is_last = Arc::new(AtomicBool::new(false));
-    let (requests, responses) = (Arc::clone(state), Arc::clone(state));
+    let requests = Arc::clone(state);
+    let responses = Arc::clone(state);
     let was_last = Arc::clone(&is_last);
     copy(&client, &server, move |bytes| {
         if let Some(request) = parse_request(site, &String::from_utf8_lossy(bytes)) {
@@ -184,7 +187,7 @@ fn parse_request(site: &'static str, text: &str) -> Option<Request> {
     let line = text.lines().next()?.strip_suffix(" HTTP/1.1")?;
     let (method, target) = line.split_once(' ')?;
     let (path, query) = target.split_once('?').unwrap_or((target, ""));
-    let segments = Vec::from_iter(path.split('/').skip(1));
+    let segments: Vec<_> = path.split('/').skip(1).collect();
     let (group, rest) = match segments.as_slice() {
         ["api", _, rest @ ..] => ("", rest),
         ["apis", group, _, rest @ ..] if *group != "authorization.k8s.io" => (*group, rest),

@@ -17,11 +17,13 @@ const VERBS: [&str; 10] = [
 
 pub(super) fn grant_all_but(sites: &Sites, missing: &Permission) {
     for site in sites.both() {
-        let rules = match site.name == missing.site {
-            true => build_rules(&site.cluster, missing),
-            false => json!([{ "apiGroups": ["*"], "resources": ["*"], "verbs": ["*"] }]),
+        let rules = if site.name == missing.site {
+            build_rules(&site.cluster, missing)
+        } else {
+            json!([{ "apiGroups": ["*"], "resources": ["*"], "verbs": ["*"] }])
         };
-        let (version, group) = ("rbac.authorization.k8s.io/v1", "rbac.authorization.k8s.io");
+        let version = "rbac.authorization.k8s.io/v1";
+        let group = "rbac.authorization.k8s.io";
         let list = json!({ "apiVersion": "v1", "kind": "List", "items": [
             { "apiVersion": version, "kind": "ClusterRole", "metadata": { "name": NAME }, "rules": rules },
             {
@@ -53,7 +55,9 @@ fn build_rules(cluster: &Cluster, missing: &Permission) -> Value {
         let document = cluster.kubectl(&["get", "--raw", path]).unwrap_or("{}".to_owned());
         let document: Value = serde_json::from_str(&document).expect("JSON");
         let entries = document[field].as_array().into_iter().flatten();
-        BTreeSet::from_iter(entries.filter_map(|entry| Some(entry["name"].as_str()?.to_owned())))
+        entries
+            .filter_map(|entry| Some(entry["name"].as_str()?.to_owned()))
+            .collect::<BTreeSet<_>>()
     };
     let mut groups = list_names("/apis", "groups");
     groups.extend(["", "getvpn.dev", "monitoring.coreos.com"].map(str::to_owned));
@@ -68,7 +72,7 @@ fn build_rules(cluster: &Cluster, missing: &Permission) -> Value {
     resources.remove(&missing.resource);
     // A rule must name a resource.
     resources.insert("none".to_owned());
-    let verbs = Vec::from_iter(VERBS.into_iter().filter(|verb| *verb != missing.verb));
+    let verbs: Vec<_> = VERBS.into_iter().filter(|verb| *verb != missing.verb).collect();
     json!([
         { "apiGroups": groups, "resources": ["*"], "verbs": ["*"] },
         { "apiGroups": [missing.group], "resources": resources, "verbs": ["*"] },

@@ -101,7 +101,7 @@ impl Repository<'_> {
                 wait_until_protected(namespace, 2);
             } else {
                 let has_left =
-                    || Ok((namespace.json(&["groupmember/protected"]).is_err()).then_some(()));
+                    || Ok(namespace.json(&["groupmember/protected"]).is_err().then_some(()));
                 Cluster::wait_for("the GroupMember to go", TIMEOUT, has_left).expect("gone");
                 assert_eq!(count_members(namespace), 0);
             }
@@ -126,7 +126,7 @@ impl Repository<'_> {
         let identify = |object: &Value| {
             json!([object["kind"], object["metadata"]["namespace"], object["metadata"]["name"]])
         };
-        let kept = Vec::from_iter(parse(new).iter().map(identify));
+        let kept: Vec<_> = parse(new).iter().map(identify).collect();
         for object in parse(old) {
             if object["kind"] != "Namespace" && !kept.contains(&identify(&object)) {
                 let delete = ["delete", "--wait=false", "-f", "-"];

@@ -28,8 +28,10 @@ fn link_add_names_what_it_would_break_and_cuts_it_only_on_request() {
     let sites = Sites::connect();
     let Sites { west, east, .. } = &sites;
     sites.unlink();
-    let (client, local) = (west.pod(SHOP, "client"), west.pod(SHOP, "server"));
-    let (server, outsider) = (east.pod(SHOP, "server"), east.pod(OUTSIDE, "server"));
+    let client = west.pod(SHOP, "client");
+    let local = west.pod(SHOP, "server");
+    let server = east.pod(SHOP, "server");
+    let outsider = east.pod(OUTSIDE, "server");
     let mut streams = vec![start_traffic(&client, &local, 7000)];
     let assert_unchanged = || {
         for site in sites.both() {
@@ -114,7 +116,7 @@ fn start_postgres(site: &Site, script: &str) {
     let manifest = manifest.replace(TOOLS_IMAGE, APPLICATION_IMAGE);
     site.kubectl(SHOP, "delete pod db --ignore-not-found");
     let volumes = "  volumes: [{ name: tmp, emptyDir: {} }]\n";
-    (site.namespace(SHOP).apply(&(manifest + volumes))).expect("a pod");
+    site.namespace(SHOP).apply(&(manifest + volumes)).expect("a pod");
 }
 
 fn query(site: &Site, sql: &str) -> String {
@@ -221,7 +223,8 @@ fn protect_names_the_flows_to_outsiders_of_a_linked_cluster() {
     let sites = Sites::connect();
     sites.link();
     let _namespace = e2e::cluster::Namespace::new(&sites.west.cluster, "late").expect("created");
-    let (client, outsider) = (sites.west.pod("late", "client"), sites.east.pod(OUTSIDE, "server"));
+    let client = sites.west.pod("late", "client");
+    let outsider = sites.east.pod(OUTSIDE, "server");
     let mut load = Load::default();
     load.add_persistent_client(&client.network, outsider.address, false);
     let protect = "--context west protect namespace late --placement node --timeout";
@@ -315,7 +318,8 @@ fn shared_service_passes_default_deny_on_both_sides() {
         serve_name(&server, site.name);
         server
     });
-    let (client, capture) = (west.new_pod(SHOP, "client"), sites.capture());
+    let client = west.new_pod(SHOP, "client");
+    let capture = sites.capture();
     let reaches_east = || Ok((count_served_by("east", &client, service, 20)? > 0).then_some(()));
     Cluster::wait_for("both endpoints", TIMEOUT, reaches_east).expect("served");
     assert!(client.request(servers[1].address).is_err(), "no policy allows this port");

@@ -57,7 +57,7 @@ impl Site {
     }
 
     pub(crate) fn kubectl(&self, namespace: &str, command: &str) -> String {
-        let arguments = Vec::from_iter(command.split(' '));
+        let arguments: Vec<_> = command.split(' ').collect();
         self.namespace(namespace).kubectl(&arguments).expect(command)
     }
 
@@ -121,7 +121,8 @@ impl Site {
     pub(crate) fn add_chain(&self, machine: &str, table: &'static str, chain: &str) -> OnDrop<'_> {
         let script = format!("nft 'table ip {table} {{ chain c {{ {chain}; }}; }}'");
         run_on(&self.cluster, machine, &script).expect(table);
-        let (machine, undo) = (machine.to_owned(), format!("nft delete table ip {table}"));
+        let machine = machine.to_owned();
+        let undo = format!("nft delete table ip {table}");
         OnDrop::new(move || drop(run_on(&self.cluster, &machine, &undo)))
     }
 
@@ -174,7 +175,9 @@ impl Sites {
 
     /// The file has no current context, which `link` must not need.
     fn write_kubeconfig(&self) {
-        let (mut clusters, mut users, mut contexts) = (Vec::new(), Vec::new(), Vec::new());
+        let mut clusters = Vec::new();
+        let mut users = Vec::new();
+        let mut contexts = Vec::new();
         for Site { name, cluster, .. } in self.both() {
             let text = std::fs::read(cluster.paths.kubeconfig()).expect("a kubeconfig");
             let own: Value = serde_json::from_slice(&text).expect("JSON");

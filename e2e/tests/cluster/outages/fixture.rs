@@ -91,7 +91,8 @@ pub(crate) fn apply_service(namespace: &Namespace<'_>, name: &str, group: &str) 
 
 fn http_get(network: &str, to: SocketAddr, path: &str) -> Result<String> {
     let connect = || Ok(TcpStream::connect_timeout(&to, REQUEST_TIMEOUT));
-    let (mut stream, mut response) = (run_in(network, connect)??, String::new());
+    let mut stream = run_in(network, connect)??;
+    let mut response = String::new();
     stream.set_read_timeout(Some(REQUEST_TIMEOUT))?;
     stream.write_all(format!("GET {path} HTTP/1.0\r\n\r\n").as_bytes())?;
     stream.read_to_string(&mut response)?;
@@ -295,14 +296,15 @@ impl<'a> Fixture<'a> {
 
     /// Sends datagrams between the client and the first `servers` servers on nodes while `disrupt` runs.
     pub(crate) fn without_loss(&self, phase: &str, servers: usize, disrupt: impl FnOnce()) {
-        let (client, servers) = (&self.on_node.client, &self.on_node.servers[..servers]);
+        let client = &self.on_node.client;
+        let servers = &self.on_node.servers[..servers];
         let end = |pod: &Pod| (pod.network.name.clone(), pod.address.ip());
         let pairs = servers.iter().flat_map(|it| [(client, it), (it, client)]);
         let streams = pairs.zip(7000..).map(|((from, to), port)| {
             let config = TrafficConfig { from: end(from), to: end(to), port, rate: 100, size: 200 };
             Traffic::start(&config).expect("traffic")
         });
-        let streams = Vec::from_iter(streams);
+        let streams: Vec<_> = streams.collect();
         disrupt();
         self.on_node.wait_until_reachable(phase);
         for stream in streams {

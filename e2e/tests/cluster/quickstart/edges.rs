@@ -36,8 +36,8 @@ fn run(cluster: &Cluster, arguments: &str) -> Result<String> {
 }
 
 fn read_volumes(cluster: &Cluster, names: &BTreeMap<IpAddr, String>) -> Result<Volumes> {
-    let (edges, mut volumes) =
-        (serde_json::from_str::<Value>(&run(cluster, "edges -A -o json")?)?, Volumes::new());
+    let edges = serde_json::from_str::<Value>(&run(cluster, "edges -A -o json")?)?;
+    let mut volumes = Volumes::new();
     for edge in edges["items"].as_array().context("no edges")? {
         let [client, server] = ["client", "server"]
             .map(|it| format!("{}/{}", edge[it]["namespace"], edge[it]["name"]).replace('"', ""));
@@ -95,7 +95,8 @@ pub(super) fn compare_with_capture(cluster: &Cluster, quickstart: &Quickstart<'_
     let pod = member_pod("scraper", "none", NODES[0], &["sleep", "3600"], "");
     Cluster::wait_for("the outsider", TIMEOUT, || outside.apply(&pod).map(Some))?;
     outside.kubectl(&["wait", "--for=condition=Ready", "pod/scraper", "--timeout=240s"])?;
-    let (mut names, mut pods) = (BTreeMap::new(), Vec::new());
+    let mut names = BTreeMap::new();
+    let mut pods = Vec::new();
     for (namespace, workload) in
         [("front", "web"), ("shop", "api"), ("data", "db"), ("monitoring", "scraper")]
     {
@@ -206,8 +207,8 @@ fn exchange(
     let listener = testbed::namespace::run_in(&server.name, || {
         Ok(std::net::TcpListener::bind((*address, 9000)))
     })??;
-    let (client, server) =
-        (crate::load::connect(&client.name, listener.local_addr()?)?, listener.accept()?.0);
+    let client = crate::load::connect(&client.name, listener.local_addr()?)?;
+    let server = listener.accept()?.0;
     for (mut from, mut to) in [(&client, &server), (&server, &client)].repeat(megabytes * 50) {
         from.set_nodelay(true)?;
         from.write_all(&[0; 10_000])?;

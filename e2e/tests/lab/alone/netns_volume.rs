@@ -38,8 +38,8 @@ fn volume_limit_triggers_early_rekey_without_packet_loss() {
         Ok((rig.active_spi("m-3")? != second).then_some(()))
     })
     .expect("another key by volume");
-    let (heavy_traffic, light_traffic) =
-        (heavy_traffic.stop().expect("traffic"), light_traffic.stop().expect("traffic"));
+    let heavy_traffic = heavy_traffic.stop().expect("traffic");
+    let light_traffic = light_traffic.stop().expect("traffic");
     let audit = watch.finish().expect("capture");
     println!("{heavy_traffic:?}; {light_traffic:?}");
     assert_eq!(heavy_traffic.lost(), 0, "{heavy_traffic:?}");

@@ -63,7 +63,8 @@ impl Flow {
             socket.set_read_timeout(Some(timeout))?;
             Ok(socket)
         };
-        let (mut client, server) = (open(&self.client_netns)?, open(&self.server_netns)?);
+        let mut client = open(&self.client_netns)?;
+        let server = open(&self.server_netns)?;
         server.bind(&SocketAddr::new(self.listen_address, port).into())?;
         match self.protocol {
             Protocol::Tcp => server.listen(1)?,

@@ -81,7 +81,9 @@ impl GeneratedHost {
     }
 
     pub(super) fn flows(&self) -> Vec<Flow> {
-        let (host, core, peer) = (&self.netns.0, &self.core_netns, &self.peer_netns);
+        let host = &self.netns.0;
+        let core = &self.core_netns;
+        let peer = &self.peer_netns;
         let flow = |client: &str, server: &str, address| Flow {
             protocol: Protocol::Tcp,
             client_netns: client.to_owned(),

@@ -22,7 +22,8 @@ impl PortForward {
         });
         let address = listener.local_addr().expect("bound");
         let stopped = Arc::new(AtomicBool::new(false));
-        let (stop_flag, far) = (stopped.clone(), far.to_owned());
+        let stop_flag = stopped.clone();
+        let far = far.to_owned();
         std::thread::spawn(move || {
             for near in listener.incoming().map_while(Result::ok) {
                 if stop_flag.load(Ordering::Relaxed) {

@@ -4,21 +4,10 @@ use gikev2::Secret;
 use gikev2::exchange::authentication::PreSharedKeys;
 use gikev2::wire::Identification;
 
-struct SinglePreSharedKey {
-    peer: Identification,
-    key: Secret,
-}
-
 /// Returns a key store that contains only `key`, for the peer with the FQDN `peer`.
 pub(crate) fn single_pre_shared_key(peer: &str, key: &[u8]) -> Box<dyn PreSharedKeys> {
-    Box::new(SinglePreSharedKey {
-        peer: Identification::from_fqdn(peer),
+    Box::new(test_support::SinglePsk {
+        identity: Identification::from_fqdn(peer),
         key: Secret::from_slice(key),
     })
-}
-
-impl PreSharedKeys for SinglePreSharedKey {
-    fn key(&self, identity: &Identification) -> Option<&Secret> {
-        (identity == &self.peer).then_some(&self.key)
-    }
 }

@@ -100,7 +100,8 @@ impl TestCa {
     pub(crate) fn credentials_for_gdoi(&self, name: &str) -> gdoi::phase1::Credentials {
         let issued = self.issue(name, KeyType::Rsa);
         let identity = gikev2::wire::Identification::from_fqdn(name);
-        let (credentials, key) = (self.build_credentials(&issued), issued.key.serialized_der());
+        let credentials = self.build_credentials(&issued);
+        let key = issued.key.serialized_der();
         gdoi::phase1::Credentials::new(identity, &credentials, key).expect("an RSA key")
     }
 

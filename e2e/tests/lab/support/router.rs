@@ -17,7 +17,8 @@ pub(crate) struct RouterHost {
 impl RouterHost {
     /// Creates a host in a new network that is attached to the lab's core.
     pub(crate) fn attach(rig: &Rig, number: u16) -> Self {
-        let (lab, node) = (&rig.lab.name, format!("r-{number}"));
+        let lab = &rig.lab.name;
+        let node = format!("r-{number}");
         let addresses = NodeAddresses::for_member(200 + number);
         let attachment = CoreRouterLink { node: &node, addresses };
         network::attach_node(lab, &attachment).expect("a network");

@@ -77,9 +77,11 @@ fn corruption_and_duplication_never_yield_a_wrong_identity() {
 
 #[test]
 fn key_server_rejects_invalid_certificate_auth() {
-    let (ca, other) = (TestCa::new("ours"), TestCa::new("other"));
+    let ca = TestCa::new("ours");
+    let other = TestCa::new("other");
     let server = ca.credentials(SERVER, DAY);
-    let (key, name) = (rsa_key(), Identification::from_fqdn(ROUTER));
+    let key = rsa_key();
+    let name = Identification::from_fqdn(ROUTER);
     let auth_error = |name: &Identification, certificate: rcgen::Certificate| {
         let credentials = ca.custom_credentials(name.clone(), &certificate, &key);
         match rejection_reasons(member(credentials), Some(server.clone())).remove(0) {
@@ -113,7 +115,8 @@ fn key_server_rejects_invalid_certificate_auth() {
 
 #[test]
 fn member_rejects_key_server_with_wrong_identity_or_issuer() {
-    let (ca, other) = (TestCa::new("ours"), TestCa::new("other"));
+    let ca = TestCa::new("ours");
+    let other = TestCa::new("other");
     let router = ca.credentials(ROUTER, DAY);
     let auth_error = |server: Credentials| {
         let mut pair = pair(member(router.clone()), Some(server), 1);

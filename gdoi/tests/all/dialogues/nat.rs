@@ -38,11 +38,13 @@ fn register(
     config: initiator::Config,
     mapping: &NatMapping,
 ) -> (Initiator, Option<RegistrationRequest>) {
-    let (now, entropy) = (Instant::now(), &mut SeededEntropy::new(3));
+    let now = Instant::now();
+    let entropy = &mut SeededEntropy::new(3);
     let mut server = Responder::new(responder::Config::new(Box::new(WildcardPsk(shared_key()))));
     let remote = SocketAddr::new(mapping.server, 848);
     let mut member = Initiator::new(config, member_address(), remote, now, entropy);
-    let (mut seen_request, mut registered) = (None, false);
+    let mut seen_request = None;
+    let mut registered = false;
     while let Some(sent) = member.poll_transmit() {
         assert_eq!(sent.payload.starts_with(&[0; 4]), sent.remote.port() == 4500);
         let local = SocketAddr::new(server_address().ip(), sent.remote.port());

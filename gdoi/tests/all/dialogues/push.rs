@@ -95,7 +95,8 @@ fn tracks_sequence_numbers_per_kek() {
         assert_eq!(replayed, Some(PushError::Replayed { sequence, last }));
     }
     expect_accepted(member.handle_message(now, &tek(KEK, 9)));
-    let (sequence, last) = (8, 9);
+    let sequence = 8;
+    let last = 9;
     let late = member.handle_message(now, &tek(KEK, 8)).err();
     assert_eq!(late, Some(PushError::Replayed { sequence, last }));
 
@@ -181,7 +182,8 @@ fn signature_must_use_hash_from_kek_policy() {
     expect_accepted(member.handle_message(now, &build(KEK, &message)));
     for (sequence, encoding) in [(1, DigestEncoding::DigestInfo), (2, DigestEncoding::BareHash)] {
         let message = PushMessage { sequence, deletes: &deletes, update: None };
-        let (kek, key) = (kek(NEW_KEK), sha1(encoding));
+        let kek = kek(NEW_KEK);
+        let key = sha1(encoding);
         let datagram = sender::build_datagram(&message, &kek, &key, &mut SeededEntropy::new(5));
         expect_accepted(member.handle_message(now, &datagram.expect("a message")));
     }
@@ -199,7 +201,8 @@ fn stale_registration_does_not_roll_back_replay_state() {
     expect_accepted(member.handle_message(now, &build(KEK, &message(6))));
     member.apply_registration(now, &registration).expect("the same KEK");
     let late = member.handle_message(now, &build(KEK, &message(5))).err();
-    let (sequence, last) = (5, 6);
+    let sequence = 5;
+    let last = 6;
     assert_eq!(late, Some(PushError::Replayed { sequence, last }));
 
     let deletes = [Delete::Keks(vec![KEK])];

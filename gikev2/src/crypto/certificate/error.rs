@@ -125,6 +125,8 @@ fn format_timestamp(seconds: i64) -> String {
         return format!("Unix time {seconds}");
     };
     let time = time.to_datetime();
-    let (date, hour, minute) = (time.date(), time.hour(), time.minute());
+    let date = time.date();
+    let hour = time.hour();
+    let minute = time.minute();
     format!("{date} at {hour:02}:{minute:02} UTC")
 }

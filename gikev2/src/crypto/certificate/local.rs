@@ -97,8 +97,8 @@ pub(crate) fn check_local_certificate(
         }
     }
     let leaf_info = build_peer_certificate(leaf, i64::MAX)?;
-    let (usage_check, identity_check) =
-        (check_leaf_usage(leaf), leaf_info.verify_identity(identity));
+    let usage_check = check_leaf_usage(leaf);
+    let identity_check = leaf_info.verify_identity(identity);
     if leaf.is_ca() && (usage_check.is_err() || identity_check.is_err()) {
         return Err(LocalCertificateError::IsCa { subject: format_subject(leaf) });
     }

@@ -33,7 +33,8 @@ pub(super) fn check_name_constraints(
             let trees = trees.filter(|it| is_same_name_type(&it.base, name));
             trees.map(|it| matches_name_constraint(name, &it.base)).collect()
         };
-        let (permitted, excluded) = (match_subtrees(permitted), match_subtrees(excluded));
+        let permitted = match_subtrees(permitted);
+        let excluded = match_subtrees(excluded);
         let is_permitted = permitted.is_empty() || permitted.contains(&Some(true));
         // Reject the name unless the CA's constraints permit it and do not exclude it. If an
         // exclusion cannot be evaluated, assume that it matches (fail closed).
@@ -76,7 +77,8 @@ fn matches_name_constraint(name: &GeneralName<'_>, base: &GeneralName<'_>) -> Op
             Some(name.len() == network.len() && same)
         }
         (GeneralName::DirectoryName(name), GeneralName::DirectoryName(base)) => {
-            let (name, base) = (normalize_rdns(name), normalize_rdns(base));
+            let name = normalize_rdns(name);
+            let base = normalize_rdns(base);
             Some(name.starts_with(&base))
         }
         _ => None,
@@ -88,7 +90,8 @@ fn matches_name_constraint(name: &GeneralName<'_>, base: &GeneralName<'_>) -> Op
 /// * `example.com` matches that host. With `allow_subdomains`, it also matches subdomains.
 /// * `.example.com` matches only subdomains.
 fn host_matches_constraint(name: &str, base: &str, allow_subdomains: bool) -> bool {
-    let (name, base) = (name.to_ascii_lowercase(), base.to_ascii_lowercase());
+    let name = name.to_ascii_lowercase();
+    let base = base.to_ascii_lowercase();
     if base.is_empty() || base == name {
         return true;
     }

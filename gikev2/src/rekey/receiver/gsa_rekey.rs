@@ -132,9 +132,11 @@ impl Receiver {
         authenticated: AuthenticatedRekey,
     ) -> Result<RekeyOutcome, RekeyError> {
         let sa = self.sas.get(index).ok_or(RekeyError::Header)?;
-        let (spi, message_id) = (sa.spi, authenticated.message_id);
+        let spi = sa.spi;
+        let message_id = authenticated.message_id;
         let new_signer = authenticated.new_signer.then(|| sa.auth_key.clone());
-        let (path, chain) = (&self.working_key_path, &authenticated.chain);
+        let path = &self.working_key_path;
+        let chain = &authenticated.chain;
         let content = match content::parse(now, sa, path, chain, self.private) {
             Err(error @ (RekeyError::Content(_) | RekeyError::Excluded(_))) => {
                 let parsed = Payloads::parse(chain, self.private).ok();

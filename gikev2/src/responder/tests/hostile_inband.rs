@@ -159,7 +159,8 @@ fn member_rejects_inband_rekey_with_forbidden_content() {
             kwk_id: 0,
             encrypted: wrap::wrap(&default, key).expect("a wrapped key"),
         };
-        let (mut gsa, mut others) = (gsa_with_rekey_sa(), Vec::new());
+        let mut gsa = gsa_with_rekey_sa();
+        let mut others = Vec::new();
         let mut keys = KeyDownload {
             bags: vec![
                 KeyBag::Rekey(RekeyKeyBag {

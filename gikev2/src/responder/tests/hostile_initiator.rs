@@ -4,9 +4,10 @@
 use std::net::SocketAddr;
 use std::time::{Duration, Instant};
 
-use crate::crypto::digest::sha256;
+use super::{CounterEntropy, SinglePsk};
+use crate::Secret;
 use crate::crypto::key_exchange::PendingKeyExchange;
-use crate::exchange::authentication::{AuthContext, PreSharedKeys, Transcript};
+use crate::exchange::authentication::{AuthContext, Transcript};
 use crate::exchange::key_schedule::{KeySchedule, Role, SaInitParams};
 use crate::exchange::payloads::Payloads;
 use crate::exchange::proposal::{self, IkeProposal, KeyExchangeChoice};
@@ -19,28 +20,8 @@ use crate::wire::{
     IkeSpi, KeyExchange, KeyExchangeMethod, Message, Nonce, Notify, NotifyType, Payload,
     PayloadType, SecurityAssociation,
 };
-use crate::{Entropy, Secret};
 
 use crate::responder::{Config, Event, RegistrationRejection, RejectReason, Responder};
-
-struct CounterEntropy(u64);
-
-impl Entropy for CounterEntropy {
-    fn fill(&mut self, out: &mut [u8]) {
-        for chunk in out.chunks_mut(32) {
-            self.0 += 1;
-            chunk.copy_from_slice(&sha256(&[&self.0.to_be_bytes()])[..chunk.len()]);
-        }
-    }
-}
-
-struct SinglePsk(Secret);
-
-impl PreSharedKeys for SinglePsk {
-    fn key(&self, _: &Identification) -> Option<&Secret> {
-        Some(&self.0)
-    }
-}
 
 const SPI: IkeSpi = IkeSpi([3; 8]);
 
@@ -57,7 +38,8 @@ impl HostileInitiator {
     /// Creates an initiator that has completed a non-hybrid IKE_SA_INIT and is ready to
     /// authenticate.
     fn new() -> Self {
-        let (now, mut entropy) = (Instant::now(), CounterEntropy(0));
+        let now = Instant::now();
+        let mut entropy = CounterEntropy(0);
         let mut config = Config::new(Identification::from_fqdn("ks-0.keyserver.getvpn"));
         config.pre_shared_keys = Some(Box::new(SinglePsk(Secret::new(vec![7; 32]))));
         let mut responder = Responder::new(config, now, &mut entropy);
@@ -340,11 +322,12 @@ fn missing_null_and_unsupported_auth_fail_identically() {
 
 #[test]
 fn rejects_auth_from_another_ike_sa() {
-    let (mut hostile, other) = (HostileInitiator::new(), {
+    let mut hostile = HostileInitiator::new();
+    let other = {
         let mut other = HostileInitiator::new();
         other.transcript.request.push(0);
         other
-    });
+    };
     let message = chain(&other.gsa_auth_payloads(1));
     let response = hostile.send_request(ExchangeType::GSA_AUTH, 1, &message).expect("a response");
     assert!(response.has_notify(NotifyType::AUTHENTICATION_FAILED));
@@ -384,7 +367,8 @@ fn rejects_create_child_sa() {
     let Some(Event::Registration { handle, .. }) = hostile.responder.poll_event() else {
         panic!("expected a registration event");
     };
-    let (now, rejection) = (hostile.now, RegistrationRejection::RegistrationFailed);
+    let now = hostile.now;
+    let rejection = RegistrationRejection::RegistrationFailed;
     let result = hostile.responder.reject(now, handle, rejection, &mut hostile.entropy);
     assert_eq!(result, Ok(()));
     hostile.recv_response(ExchangeType::GSA_AUTH, 1).expect("a rejection response");

@@ -3,8 +3,9 @@
 use std::net::SocketAddr;
 use std::time::Instant;
 
-use crate::crypto::digest::sha256;
-use crate::exchange::authentication::{Credentials, PreSharedKeys};
+use super::{CounterEntropy, SinglePsk};
+use crate::Secret;
+use crate::exchange::authentication::Credentials;
 use crate::exchange::identity::IdentityPattern;
 use crate::exchange::payloads::Payloads;
 use crate::exchange::proposal::{IkeProposal, KeyExchangeChoice};
@@ -17,7 +18,6 @@ use crate::wire::{
     GroupWidePolicy, IdType, Identification, Message, Notify, NotifyType, Payload, Proposal,
     ProtocolId, SaPolicy, SequenceNumbersId, Spi, TrafficSelector, Transform,
 };
-use crate::{Entropy, Secret};
 
 use crate::responder::ike_sa::IkeSa;
 use crate::responder::{
@@ -25,25 +25,6 @@ use crate::responder::{
 };
 
 pub(super) const SPI: Spi = Spi(0x1234);
-
-struct CounterEntropy(u64);
-
-impl Entropy for CounterEntropy {
-    fn fill(&mut self, out: &mut [u8]) {
-        for chunk in out.chunks_mut(32) {
-            self.0 += 1;
-            chunk.copy_from_slice(&sha256(&[&self.0.to_be_bytes()])[..chunk.len()]);
-        }
-    }
-}
-
-struct SinglePsk(Secret);
-
-impl PreSharedKeys for SinglePsk {
-    fn key(&self, _: &Identification) -> Option<&Secret> {
-        Some(&self.0)
-    }
-}
 
 /// A test-controlled key server connected to one member.
 pub(super) struct HostileKeyServer {
@@ -65,7 +46,8 @@ fn remote() -> SocketAddr {
 
 impl HostileKeyServer {
     fn new(configure: impl FnOnce(&mut Config)) -> Self {
-        let (now, mut entropy) = (Instant::now(), CounterEntropy(0));
+        let now = Instant::now();
+        let mut entropy = CounterEntropy(0);
         let key = || Secret::new(vec![7; 32]);
         let mut config = Config::new(Identification::from_fqdn("ks-0.keyserver.getvpn"));
         config.pre_shared_keys = Some(Box::new(SinglePsk(key())));

@@ -22,7 +22,9 @@ fn add_half_open_sa(pair: &mut Pair, source: u8) {
 /// Runs only IKE_SA_INIT from `source`, retrying with a cookie if the key server requires one.
 fn run_sa_init(pair: &mut Pair, source: SocketAddr) {
     let mut entropy = SeededEntropy::new(100);
-    let (address, server, now) = (member_address(), server_address(), pair.now);
+    let address = member_address();
+    let server = server_address();
+    let now = pair.now;
     let mut other = Initiator::new(member_config(), address, server, now, &mut entropy);
     while let Some(sent) = other.poll_transmit() {
         if sent.payload[8..16] != [0; 8] {
@@ -208,7 +210,9 @@ fn reconnecting_member_keeps_only_newest_ike_sas() {
     let mut pair = Pair::new(member_config(), server);
     pair.expect_registration();
     for _ in 0..3 {
-        let (address, server, now) = (member_address(), server_address(), pair.now);
+        let address = member_address();
+        let server = server_address();
+        let now = pair.now;
         pair.member = Initiator::new(member_config(), address, server, now, &mut pair.entropy);
         pair.expect_registration();
         assert_eq!(pair.server.ike_sa_counts(), (2, 0));

@@ -55,7 +55,8 @@ fn mutate(datagram: &mut Vec<u8>, mutation: &Mutation) {
             datagram.splice(at..at, bytes.iter().copied());
         }
         Mutation::Repeat(at, count) => {
-            let (at, count) = (at % length, count % 64);
+            let at = at % length;
+            let count = count % 64;
             let piece: Vec<u8> = datagram[at..(at + count).min(length)].to_vec();
             datagram.extend(piece);
         }

@@ -70,7 +70,8 @@ fn member_confirms_inband_rekey_with_empty_response() {
     assert!(rekey.data == [(SPI, sequential_key(0xc0, 36))]);
     assert_eq!(confirmations(&pair), 1);
 
-    let (requests, responses) = (inband_packets(&pair, false), inband_packets(&pair, true));
+    let requests = inband_packets(&pair, false);
+    let responses = inband_packets(&pair, true);
     assert_eq!((requests.len(), responses.len()), (1, 1));
     // The key server is the responder of this IKE SA, and this is its first request.
     assert_eq!(requests[0].payload[19..24], [0x00, 0, 0, 0, 0]);
@@ -310,7 +311,8 @@ fn keep_ike_sa_deadline_survives_other_exchanges() {
     pair.run_for(idle);
     assert_eq!(pair.server.ike_sa_counts(), (1, 0), "after a rekey");
 
-    let (now, again) = (pair.now, parameters.clone());
+    let now = pair.now;
+    let again = parameters.clone();
     assert!(pair.member.register(now, again, &mut pair.entropy));
     pair.expect_registration();
     pair.run_for(idle);

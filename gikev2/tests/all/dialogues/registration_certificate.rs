@@ -102,8 +102,8 @@ fn rejects_expired_member_certificate() {
 
 #[test]
 fn rejects_member_certificate_from_untrusted_ca() {
-    let (trusted, untrusted) =
-        (TestCa::new("getvpn test authority"), TestCa::new("getvpn test authority"));
+    let trusted = TestCa::new("getvpn test authority");
+    let untrusted = TestCa::new("getvpn test authority");
     let member = untrusted.issue(MEMBER, KeyType::Ed25519, VALID_YEARS, trusted.anchors());
     let server = trusted.issue(SERVER, KeyType::Ed25519, VALID_YEARS, trusted.anchors());
     let error = expect_server_rejection(pair(member, server));
@@ -132,7 +132,8 @@ fn rejects_signature_from_wrong_key() {
 
 #[test]
 fn rejects_key_server_certificate_from_untrusted_ca() {
-    let (trusted, untrusted) = (TestCa::new("getvpn test authority"), TestCa::new("somebody else"));
+    let trusted = TestCa::new("getvpn test authority");
+    let untrusted = TestCa::new("somebody else");
     let member = trusted.issue(MEMBER, KeyType::Ed25519, VALID_YEARS, trusted.anchors());
     let server = untrusted.issue(SERVER, KeyType::Ed25519, VALID_YEARS, trusted.anchors());
     assert!(matches!(

@@ -233,7 +233,8 @@ fn member_reports_unusable_policy_with_no_proposal_chosen() {
             let found = pair.wire.iter().rfind(|it| it.to_server == to_server);
             found.expect("a message").payload.clone()
         };
-        let (request, response) = (last(true), last(false));
+        let request = last(true);
+        let response = last(false);
         assert_eq!((request[18], response[18]), (GSA_REGISTRATION, GSA_REGISTRATION));
         assert_eq!(response[28], 0, "the response must be empty");
         assert_eq!(pair.server.ike_sa_counts(), (1, 0), "the IKE SA is up");

@@ -88,7 +88,8 @@ fn new_rekey_sa_replaces_old_after_deactivation_delay() {
 fn rekey_can_change_signing_key_but_not_algorithm() {
     let signer = ed25519_private_key();
     let (pair, mut receiver) = registered_member(&signer, 0);
-    let (other, rsa) = (private_key(KeyType::Ed25519), private_key(KeyType::RsaPss));
+    let other = private_key(KeyType::Ed25519);
+    let rsa = private_key(KeyType::RsaPss);
     let gsa = new_data_sa(Spi(0xc0ff_ee02));
     let key = sequential_key(7, 36);
     let update_with = |auth_key| KeyUpdate {

@@ -245,7 +245,8 @@ fn retransmits_delete_then_drops_ike_sa_of_dead_member() {
 fn the_member_can_delete_probe_leave_and_register_again() {
     let mut pair = Pair::new(member_config(), server_config());
     let first = pair.expect_registration();
-    let (now, group) = (pair.now, first.group.clone());
+    let now = pair.now;
+    let group = first.group.clone();
     assert!(pair.member.send_liveness_check(now, &mut pair.entropy));
     assert!(!pair.member.send_liveness_check(now, &mut pair.entropy), "one request at a time");
     pair.run_for(Duration::from_millis(100));

@@ -115,7 +115,8 @@ fn key_server_on_port_4500_gets_marker_from_first_message() {
             Some(|inside| SocketAddr::from(([198, 51, 100, 77], 40_000 + inside.port() % 1000)));
         let mut config = member_config();
         config.nat_traversal = mode;
-        let (address, now) = (member_address(), pair.now);
+        let address = member_address();
+        let now = pair.now;
         let server = SocketAddr::new(server_address().ip(), 4500);
         pair.member = Initiator::new(config, address, server, now, &mut pair.entropy);
         pair.expect_registration();

@@ -184,6 +184,6 @@ proptest! {
         let bytes = writer.finish();
         prop_assert_eq!(usize::from(u16::from_be_bytes([bytes[2], bytes[3]])), bytes.len());
         prop_assert_eq!(TrafficSelector::parse(&mut Reader::new(&bytes)), Ok(selector));
-        prop_assert!(selector.addresses.contains_range(&AddressRange::from_address(selector.addresses.start())));
+        prop_assert!(selector.addresses.contains(selector.addresses.start()));
     }
 }

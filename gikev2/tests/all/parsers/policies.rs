@@ -63,7 +63,8 @@ fn validates_attribute_format_and_length() {
 
 #[test]
 fn validates_protocol_and_spi_size_of_policies_and_bags() {
-    let (gsa, kd) = (PayloadType::GROUP_SECURITY_ASSOCIATION, PayloadType::KEY_DOWNLOAD);
+    let gsa = PayloadType::GROUP_SECURITY_ASSOCIATION;
+    let kd = PayloadType::KEY_DOWNLOAD;
     for (expected_field, payload_type, content) in [
         ("protocol of a policy or key bag", gsa, "04040008 c0ffee01"),
         ("protocol of a policy or key bag", kd, "01040008 c0ffee01"),

@@ -13,7 +13,8 @@ fn bytes(length: std::ops::Range<usize>) -> impl Strategy<Value = Vec<u8>> {
 
 fn address_range() -> impl Strategy<Value = AddressRange> {
     let v4 = any::<[u32; 2]>().prop_map(|[one, other]| {
-        let (start, end) = (one.min(other), one.max(other));
+        let start = one.min(other);
+        let end = one.max(other);
         AddressRange::V4(Ipv4Addr::from(start), Ipv4Addr::from(end))
     });
     prop_oneof![v4, address_range_v6()]
@@ -21,7 +22,8 @@ fn address_range() -> impl Strategy<Value = AddressRange> {
 
 fn address_range_v6() -> impl Strategy<Value = AddressRange> {
     any::<[u128; 2]>().prop_map(|[one, other]| {
-        let (start, end) = (one.min(other), one.max(other));
+        let start = one.min(other);
+        let end = one.max(other);
         AddressRange::V6(Ipv6Addr::from(start), Ipv6Addr::from(end))
     })
 }

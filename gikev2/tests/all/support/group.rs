@@ -33,8 +33,8 @@ pub(crate) fn rekey_sa_keys(material: &Secret) -> RekeySaKeys {
 /// Registers a member that expects rekeys signed by `signer`, starting at Message ID `first`.
 pub(crate) fn registered_member(signer: &dyn Signer, first: u32) -> (Pair, Receiver) {
     let mut pair = Pair::new(member_config(), server_config());
-    let (algorithm, auth_key) =
-        (signer.algorithm().algorithm_identifier(), signer.public_key_spki().to_vec());
+    let algorithm = signer.algorithm().algorithm_identifier();
+    let auth_key = signer.public_key_spki().to_vec();
     pair.decide = Box::new(move |_| {
         let mut grant = grants::with_auth_key(algorithm, auth_key.clone());
         if let Some(SaPolicy::Rekey(policy)) = grant.gsa.policies.first_mut() {

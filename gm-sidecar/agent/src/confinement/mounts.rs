@@ -34,9 +34,9 @@ fn list_volumes(mountinfo: &str) -> Vec<String> {
     let paths = mountinfo.lines().filter_map(|line| line.split(' ').nth(4));
     let is_kept = |path: &&str| {
         KEPT_MOUNTS.contains(path)
-            || (KEPT_TREES.iter()).any(|tree| Path::new(path).starts_with(tree))
+            || KEPT_TREES.iter().any(|tree| Path::new(path).starts_with(tree))
     };
-    let volumes = Vec::from_iter(paths.filter(|path| !is_kept(path)));
+    let volumes: Vec<_> = paths.filter(|path| !is_kept(path)).collect();
     let is_below_another = |path: &str| {
         let mut parents = Path::new(path).ancestors().skip(1);
         parents.any(|parent| volumes.iter().any(|volume| parent == Path::new(volume)))
@@ -56,7 +56,7 @@ mod tests {
         let lines = mounts.split_whitespace();
         let lines = lines.map(|path| format!("7 1 0:1 / {path} rw - tmpfs tmpfs rw\n"));
         assert_eq!(
-            list_volumes(&String::from_iter(lines)).join(","),
+            list_volumes(&lines.collect::<String>()).join(","),
             "/dev/shm,/dev/net/tun,/host/cgroup,/run/netns,/run/netns,/system,/a b"
         );
     }

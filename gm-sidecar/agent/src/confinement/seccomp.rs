@@ -26,7 +26,7 @@ const ALLOWED: &[c_long] = { use libc::*; &[
     SYS_epoll_pwait, SYS_eventfd2, SYS_futex, SYS_gettimeofday, SYS_nanosleep, SYS_ppoll,
     SYS_pselect6, SYS_restart_syscall, SYS_sched_yield,
     // Memory
-    SYS_brk, SYS_madvise, SYS_mlockall, SYS_mmap, SYS_mprotect, SYS_mremap, SYS_munmap,
+    SYS_brk, SYS_madvise, SYS_mlockall, SYS_mmap, SYS_mprotect, SYS_mremap, SYS_munlockall, SYS_munmap,
     // Threads, signals and child processes
     SYS_execve, SYS_exit, SYS_exit_group, SYS_rseq, SYS_rt_sigaction, SYS_rt_sigprocmask,
     SYS_rt_sigreturn, SYS_set_robust_list, SYS_set_tid_address, SYS_sigaltstack, SYS_tgkill,
@@ -81,7 +81,7 @@ fn build_filter() -> Result<BpfProgram, BackendError> {
     let clones = vec![SeccompRule::new(vec![compare(0, new_user, 0)?])?];
 
     let allowed = ALLOWED.iter().chain(ALLOWED_ON_ARCHITECTURE);
-    let mut rules = BTreeMap::from_iter(allowed.map(|number| (*number, Vec::new())));
+    let mut rules: BTreeMap<_, _> = allowed.map(|number| (*number, Vec::new())).collect();
     rules.insert(libc::SYS_socketpair, sockets.clone());
     rules.insert(libc::SYS_socket, sockets);
     rules.insert(libc::SYS_clone, clones);

@@ -58,17 +58,18 @@ impl HoldQueue {
         now: Instant,
         look_up: impl FnOnce(AnnouncedFlow) -> Duration,
     ) -> bool {
-        let needs_announcement = |packet: &Packet| match packet.is_udp() {
-            true => {
+        let needs_announcement = |packet: &Packet| {
+            if packet.is_udp() {
                 let hash = packet.key.hash();
                 !self.announced.contains(hash, now) && !self.exempt.contains(hash, now)
+            } else {
+                packet.syn.is_some()
             }
-            false => packet.syn.is_some(),
         };
         let Some(packet) = Packet::parse(bytes).filter(needs_announcement) else {
             return false;
         };
-        if let Some(held) = (self.held.iter_mut()).find(|held| held.first.key == packet.key) {
+        if let Some(held) = self.held.iter_mut().find(|held| held.first.key == packet.key) {
             held.packets.push(bytes.to_vec());
         } else if look_up(packet.flow) < MIN_TIME_LEFT {
             self.held.push_back(HeldFlow {

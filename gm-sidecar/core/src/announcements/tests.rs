@@ -36,12 +36,13 @@ fn announce(announcer: &mut Announcer, packet: &[u8], now: Instant) -> Vec<Vec<u
 
 /// Returns the source port, the sequence number and the flags of each TCP announcement.
 fn summarize(sent: &[Vec<u8>]) -> Vec<(u8, u8, u8)> {
-    (sent.iter().map(|bytes| (bytes[21], bytes[27], bytes[33]))).collect()
+    sent.iter().map(|bytes| (bytes[21], bytes[27], bytes[33])).collect()
 }
 
 #[test]
 fn each_syn_is_announced_and_one_reset_follows_the_handshake() {
-    let (mut announcer, now) = (Announcer::default(), Instant::now());
+    let mut announcer = Announcer::default();
+    let now = Instant::now();
     for (flags, expected) in [
         (SYN | ACK, &[][..]),
         (SYN, &[(9, 7, SYN)]),
@@ -56,19 +57,21 @@ fn each_syn_is_announced_and_one_reset_follows_the_handshake() {
 
 #[test]
 fn a_connection_that_never_opens_is_reset_later_or_when_the_table_is_full() {
-    let (mut announcer, now) = (Announcer::default(), Instant::now());
+    let mut announcer = Announcer::default();
+    let now = Instant::now();
     announce(&mut announcer, &tcp(9, SYN), now);
     let sent = announce(&mut announcer, &tcp(10, ACK), now + REPEAT_INTERVAL);
     assert_eq!(summarize(&sent), [(9, 8, RST)]);
 
     let counts = (0..=MAX_FLOWS as u16).map(|port| announce(&mut announcer, &tcp(port, SYN), now));
-    let counts = Vec::from_iter(counts.map(|sent| sent.len()));
+    let counts: Vec<_> = counts.map(|sent| sent.len()).collect();
     assert_eq!(counts, [vec![1; MAX_FLOWS], vec![2]].concat());
 }
 
 #[test]
 fn a_udp_flow_is_announced_once_a_second() {
-    let (mut announcer, start) = (Announcer::default(), Instant::now());
+    let mut announcer = Announcer::default();
+    let start = Instant::now();
     for (port, milliseconds, count) in [(9, 0, 1), (9, 999, 0), (10, 999, 1), (9, 1000, 1)] {
         let now = start + Duration::from_millis(milliseconds);
         assert_eq!(announce(&mut announcer, &udp(port, b"x"), now).len(), count);
@@ -128,7 +131,8 @@ fn release(queue: &mut HoldQueue, now: Instant, time_left: Duration) -> Vec<Vec<
 
 #[test]
 fn packets_wait_in_order_until_their_announcement_arrives() {
-    let (mut queue, now) = (HoldQueue::default(), Instant::now());
+    let mut queue = HoldQueue::default();
+    let now = Instant::now();
     let packets = [udp(9, b"first"), udp(9, b"second"), tcp(9, SYN)];
     for packet in &packets {
         assert!(queue.hold(packet, now, |_| Duration::ZERO));
@@ -143,7 +147,9 @@ fn packets_wait_in_order_until_their_announcement_arrives() {
 
 #[test]
 fn an_open_udp_flow_needs_one_lookup_a_second_and_waits_in_vain_only_once() {
-    let (mut queue, start, lookups) = (HoldQueue::default(), Instant::now(), Cell::new(0));
+    let mut queue = HoldQueue::default();
+    let start = Instant::now();
+    let lookups = Cell::new(0);
     for tenth in 0..30 {
         let look_up = |_| {
             lookups.set(lookups.get() + 1);
@@ -162,7 +168,7 @@ fn an_open_udp_flow_needs_one_lookup_a_second_and_waits_in_vain_only_once() {
 #[test]
 fn a_full_queue_gives_up_its_oldest_flow() {
     let now = Instant::now();
-    let many = Vec::from_iter((0..=MAX_HELD_FLOWS as u16).map(|port| tcp(port, SYN)));
+    let many: Vec<_> = (0..=MAX_HELD_FLOWS as u16).map(|port| tcp(port, SYN)).collect();
     let large = (0..=MAX_HELD_BYTES / 60_000).map(|port| udp(port as u16, &[0; 60_000]));
     for packets in [many, large.collect()] {
         let mut queue = HoldQueue::default();

@@ -10,7 +10,8 @@ pub fn sum(bytes: &[u8]) -> u64 {
     // Use wrapping addition, because overflow checks would prevent auto-vectorization. `whole` sums
     // the 64-bit words and may lose carries. `upper` sums only their high 32 bits and cannot
     // overflow. Combining the two afterwards recovers the lost carries.
-    let (mut whole, mut upper) = ([0u64; 8], [0u64; 8]);
+    let mut whole = [0u64; 8];
+    let mut upper = [0u64; 8];
     for block in blocks {
         let (words, _) = block.as_chunks::<8>();
         for ((whole, upper), word) in whole.iter_mut().zip(&mut upper).zip(words) {

@@ -47,7 +47,9 @@ pub fn clamp_mss(packet: &mut [u8], header: &Header, mtu: usize) -> bool {
         return false;
     }
     let end = (usize::from(offset >> 4) * 4).min(transport.len());
-    let (mut at, mut segment_size, mut authenticated) = (20, None, false);
+    let mut at = 20;
+    let mut segment_size = None;
+    let mut authenticated = false;
     while at < end && transport[at] != OPTION_END {
         if transport[at] == OPTION_NOP {
             at += 1;

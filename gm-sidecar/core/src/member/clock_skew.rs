@@ -52,8 +52,8 @@ impl SkewDetector {
     /// `rejected` is the number of packets that failed the time-based anti-replay check. The
     /// detector starts over after it reports skew.
     pub(super) fn record_sample(&mut self, rejected: u64, accepted: u64) -> ClockSkew {
-        let (newly_rejected, newly_accepted) =
-            (rejected.saturating_sub(self.rejected), accepted.saturating_sub(self.accepted));
+        let newly_rejected = rejected.saturating_sub(self.rejected);
+        let newly_accepted = accepted.saturating_sub(self.accepted);
         (self.rejected, self.accepted) = (rejected, accepted);
         self.cooldown = self.cooldown.saturating_sub(1);
         if newly_rejected > 0 {

@@ -83,8 +83,8 @@ impl fmt::Display for Selector {
             Family::V4 => "IPv4",
             Family::V6 => "IPv6",
         };
-        let (source, destination) =
-            (self.source.display_string(), self.destination.display_string());
+        let source = self.source.display_string();
+        let destination = self.destination.display_string();
         if self.is_between_members() {
             write!(formatter, "{family} between members")?;
         } else {

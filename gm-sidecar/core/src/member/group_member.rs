@@ -91,10 +91,7 @@ impl GroupMember {
     }
 
     fn current_failure_mode(&self) -> FailureMode {
-        match self.is_forced_open {
-            true => FailureMode::FailOpen,
-            false => self.failure_mode,
-        }
+        if self.is_forced_open { FailureMode::FailOpen } else { self.failure_mode }
     }
 
     fn is_selector_enabled(&self, selector: &Selector) -> bool {
@@ -240,7 +237,7 @@ impl GroupMember {
             }
             return;
         }
-        let mut scopes = (self.memberships.iter()).flat_map(|link| &link.settings.scope);
+        let mut scopes = self.memberships.iter().flat_map(|link| &link.settings.scope);
         let is_on_roster = self.has_roster && !scopes.any(|scope| scope.is_remote(source));
         for membership in &mut self.memberships {
             let covers = membership.data_plane_group().rules.iter().any(|rule| {
@@ -352,7 +349,7 @@ impl GroupMember {
     /// Returns the merged policy that the firewall and routes must enforce.
     pub fn build_traffic_plan(&self) -> TrafficPlan {
         // The feed gives the kernel the networks of links.
-        let all = || (self.memberships.iter()).filter(|membership| !membership.is_link());
+        let all = || self.memberships.iter().filter(|membership| !membership.is_link());
         let bypass = all().flat_map(|membership| &membership.settings.bypass);
         let local = bypass.map(|selector| KernelPolicyEntry {
             origin: RuleOrigin::Local,
@@ -364,7 +361,7 @@ impl GroupMember {
         let open =
             all().filter(|membership| !membership.is_failing_closed(self.current_failure_mode()));
         let received = all().flat_map(|membership| &membership.list.inbound_only);
-        let groups = Vec::from_iter(open.flat_map(Membership::kernel_policy_entries));
+        let groups: Vec<_> = open.flat_map(Membership::kernel_policy_entries).collect();
         let mut probes = Vec::new();
         if local.clone().any(|it| it.selector.matches_probe_ports()) {
             probes.extend(groups.iter().filter_map(KernelPolicyEntry::narrow_to_probes));

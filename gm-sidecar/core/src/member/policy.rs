@@ -303,7 +303,8 @@ mod tests {
         };
         let echo = side(1, 0x0800, 0x08ff);
         assert_eq!(protects(echo, echo), (Some(1), ANY_PORT));
-        let (any, voice) = (side(0, 0, u16::MAX), side(17, 5000, 6000));
+        let any = side(0, 0, u16::MAX);
+        let voice = side(17, 5000, 6000);
         assert_eq!(protects(any, voice), (Some(17), 5000..=6000));
     }
 }

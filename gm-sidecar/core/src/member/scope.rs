@@ -14,7 +14,9 @@ const NO_ASSOCIATION: u16 = u16::MAX;
 /// Returns rules for both directions between the networks of `scope`.
 pub(super) fn build_rules(scope: &Scope, announced: &[Rule]) -> Vec<Rule> {
     let mut rules = Vec::new();
-    for (local, remote) in (scope.local.iter())
+    for (local, remote) in scope
+        .local
+        .iter()
         .flat_map(|local| scope.remote.iter().map(move |remote| (*local, *remote)))
     {
         let family = Family::from_address(local.addr());
@@ -22,7 +24,8 @@ pub(super) fn build_rules(scope: &Scope, announced: &[Rule]) -> Vec<Rule> {
             continue;
         }
         let without_keys = Action::Protect { association: NO_ASSOCIATION };
-        let action = (announced.iter())
+        let action = announced
+            .iter()
             .find(|rule| rule.action != Action::Clear && rule.selector.family() == family)
             .map_or(without_keys, |rule| rule.action);
         let outbound = Selector::from_address_ranges(

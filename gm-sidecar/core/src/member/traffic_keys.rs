@@ -168,7 +168,7 @@ impl TrafficKeys {
         epoch_start: Option<Instant>,
     ) {
         let unknown = listed.iter().filter(|it| !self.contains(it.spi));
-        let unknown = Vec::from_iter(unknown.map(|it| (it.chain, it.activation())));
+        let unknown: Vec<_> = unknown.map(|it| (it.chain, it.activation())).collect();
         self.renew_sender_ids(&listed);
         self.install(listed, now);
         // A key server that was suspended can go back to a key that has expired here. The keys
@@ -299,7 +299,7 @@ impl TrafficKeys {
     /// Removes and zeroizes expired keys. Returns whether any key was removed.
     pub(super) fn remove_expired(&mut self, now: Instant) -> bool {
         let expired = self.scheduled().filter(|(_, it)| it.delete <= now);
-        let expired = Vec::from_iter(expired.map(|(key, _)| key.fingerprint()));
+        let expired: Vec<_> = expired.map(|(key, _)| key.fingerprint()).collect();
         self.retain(|key| expired.iter().all(|(spi, _)| *spi != key.spi));
         self.expired_spis.extend(&expired);
         self.expired_spis.drain(..self.expired_spis.len().saturating_sub(MAX_EXPIRED_SPIS));
@@ -376,7 +376,7 @@ impl TrafficKeys {
             remaining_seconds: until(times.delete),
             ..TrafficKeyReport::default()
         };
-        Vec::from_iter(self.scheduled()).into_iter().rev().map(status).collect()
+        self.scheduled().collect::<Vec<_>>().into_iter().rev().map(status).collect()
     }
 
     /// Builds the SAs for the data plane. Per-sender replay windows are disabled if the Sender-ID
@@ -385,7 +385,8 @@ impl TrafficKeys {
         &self,
         group: usize,
     ) -> Vec<Arc<SecurityAssociation>> {
-        Vec::from_iter(self.scheduled())
+        self.scheduled()
+            .collect::<Vec<_>>()
             .into_iter()
             .rev()
             .filter_map(|(key, times)| {

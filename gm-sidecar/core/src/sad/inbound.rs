@@ -186,7 +186,8 @@ impl Inbound {
             return Err(DropReason::WrongEncapsulation);
         }
         let (sender, counter) = sa.iv.decode_iv(esp_header.iv);
-        let (iv, sequence) = (u64::from_be_bytes(esp_header.iv), esp_header.sequence_number());
+        let iv = u64::from_be_bytes(esp_header.iv);
+        let sequence = esp_header.sequence_number();
         // Detect the sender's IV format, which the replay check depends on. A getvpn IV holds a
         // Sender-ID and a counter, and its low 32 bits equal the ESP sequence number. A Linux IV is
         // the sequence number XORed with a random value.
@@ -195,11 +196,10 @@ impl Inbound {
             return Err(DropReason::OwnPacket);
         }
         let window = sa.anti_replay.time_window;
-        let pair = match sa.pairs.is_some() && !has_hello_key(sa, esp_header, packet) {
-            true => {
-                Some(self.ciphers.get(installed, sa, outer.source).ok_or(DropReason::NoPeerKey)?)
-            }
-            false => None,
+        let pair = if sa.pairs.is_some() && !has_hello_key(sa, esp_header, packet) {
+            Some(self.ciphers.get(installed, sa, outer.source).ok_or(DropReason::NoPeerKey)?)
+        } else {
+            None
         };
         let (aead, salt) = pair.map_or((&*sa.aead, sa.salt), |it| (&*it.aead, it.salt));
         let opened = open(aead, salt, esp_header, sa.family, window.is_some(), packet)?;
@@ -286,7 +286,8 @@ impl Inbound {
         sa: &InstalledSa,
         header: &Header,
     ) -> Result<(), DropReason> {
-        let (flow, peers) = (Flow::from_header(header), self.ciphers.peers());
+        let flow = Flow::from_header(header);
+        let peers = self.ciphers.peers();
         let check = || match installed.access_list().lookup_in_group(&flow, sa.group) {
             _ if sa.pairs.is_some() => {
                 (!installed.has_rule_for(&flow, sa)).then_some(DropReason::SelectorMismatch)
@@ -335,8 +336,8 @@ fn find_sa<'i>(
         [only] if only.family == family => Ok(only),
         [_] => Err(DropReason::UnknownSpi),
         several => {
-            let (source, destination) =
-                (address_to_u128(outer.source), address_to_u128(outer.destination));
+            let source = address_to_u128(outer.source);
+            let destination = address_to_u128(outer.destination);
             let list = installed.access_list();
             let of_family = || several.iter().filter(|sa| sa.family == family);
             of_family()

@@ -99,10 +99,7 @@ impl InstalledSa {
         let is_only_for_getvpn = has_pair_keys
             || sa.encapsulation == Encapsulation::Udp
             || sa.anti_replay.time_window.is_some();
-        let start = match is_only_for_getvpn {
-            true => CounterStart::Random,
-            false => CounterStart::One,
-        };
+        let start = if is_only_for_getvpn { CounterStart::Random } else { CounterStart::One };
         let mut senders: Vec<_> = sa
             .sender_ids
             .iter()

@@ -319,10 +319,8 @@ impl Outbound {
         };
         // A queue sends all flows from one outer source port, so that they can share a GSO batch.
         // The sender of a probe chooses the port with the hop limit.
-        let port_choice = match is_member_probe(&flow) {
-            true => header.hop_limit.into(),
-            false => self.queue as u32,
-        };
+        let port_choice =
+            if is_member_probe(&flow) { header.hop_limit.into() } else { self.queue as u32 };
         let link = installed.link_mtu();
         let path = self.stats.paths.get(flow.destination, now);
         let outer_mtu = path.map_or(link, |path| path.min(link));

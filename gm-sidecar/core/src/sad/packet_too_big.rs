@@ -89,8 +89,8 @@ impl IcmpPacketTooBig {
     /// Returns whether this member could have sent the packet that caused the ICMP error.
     pub fn matches_own_traffic(&self, installed: &InstalledDataPlane) -> bool {
         let family = Family::from_address(self.destination);
-        let (source, destination) =
-            (address_to_u128(self.source), address_to_u128(self.destination));
+        let source = address_to_u128(self.source);
+        let destination = address_to_u128(self.destination);
         installed.find_by_spi(self.spi).iter().any(|sa| {
             let ours = |iv| sa.senders.iter().any(|(own, _)| *own == sa.iv.decode_iv(iv).0);
             sa.family == family

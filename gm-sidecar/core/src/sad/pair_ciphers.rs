@@ -74,8 +74,8 @@ impl PairCiphers {
         address: IpAddr,
     ) -> Option<&Arc<PairCipher>> {
         self.check_generation(installed);
-        let (slot, key) =
-            (address_to_u128(address) as usize % RECENT_SLOTS, (sa.spi, sa.group, address));
+        let slot = address_to_u128(address) as usize % RECENT_SLOTS;
+        let key = (sa.spi, sa.group, address);
         if !matches!(self.recent.get(slot), Some(Some((known, _))) if *known == key) {
             let cipher = self.find_or_derive(installed.group_id(sa.group), sa, address)?;
             self.recent.resize(RECENT_SLOTS, None);
@@ -93,11 +93,13 @@ impl PairCiphers {
     ) -> Option<Arc<PairCipher>> {
         let ((secret, new_cipher), peer) =
             (sa.pairs.as_ref()?, self.peers.find(group_id, address)?);
-        let (own, contact) = (self.peers.own_key()?, self.peers.contact(peer)?);
+        let own = self.peers.own_key()?;
+        let contact = self.peers.contact(peer)?;
         let derive = || {
-            let key = match self.is_outbound {
-                true => secret.pair_key(&contact.secret, &own, &peer.key),
-                false => secret.pair_key(&contact.secret, &peer.key, &own),
+            let key = if self.is_outbound {
+                secret.pair_key(&contact.secret, &own, &peer.key)
+            } else {
+                secret.pair_key(&contact.secret, &peer.key, &own)
             };
             Arc::new(PairCipher {
                 aead: new_cipher(&key),

@@ -4,7 +4,7 @@ use std::collections::BTreeSet;
 use std::net::IpAddr;
 use std::sync::{Arc, Mutex, MutexGuard, OnceLock, PoisonError};
 
-use crds::pair_keys::PublicKey;
+use crds::pair_keys::{Owner, PeerKey, PublicKey};
 use ipnet::IpNet;
 
 use super::ReplayTable;
@@ -19,7 +19,7 @@ const MAX_WINDOWS_PER_PEER: usize = 256;
 pub struct PeerTable {
     own: Option<Arc<PrivateKey>>,
     /// By group ID and network.
-    peers: SharedMap<(u32, IpNet), Arc<PairPeer>>,
+    peers: SharedMap<(u32, IpNet), (Owner, Arc<PairPeer>)>,
     prefix_lengths: BTreeSet<u8>,
     revision: u64,
 }
@@ -50,13 +50,26 @@ impl PeerTable {
     }
 
     /// Keeps the replay windows if the key is the same.
-    pub fn set(&mut self, group_id: u32, network: IpNet, key: Option<PublicKey>) {
-        self.peers.set(
-            (group_id, network),
-            key.map(|key| Arc::new(PairPeer { key, contact: OnceLock::new() })),
-        );
+    pub fn set(&mut self, group_id: u32, network: IpNet, key: Option<PeerKey>) {
+        let old = self.peers.get(&(group_id, network));
+        let entry = key.map(|PeerKey { owner, key }| match old {
+            Some((_, peer)) if peer.key == key => (owner, Arc::clone(peer)),
+            _ => (owner, Arc::new(PairPeer { key, contact: OnceLock::new() })),
+        });
+        self.peers.set((group_id, network), entry);
         self.prefix_lengths.insert(network.prefix_len());
         self.revision += 1;
+    }
+
+    /// Returns what [`Self::set`] stored for exactly this network.
+    pub fn get(&self, group_id: u32, network: IpNet) -> Option<PeerKey> {
+        let (owner, peer) = self.peers.get(&(group_id, network))?;
+        Some(PeerKey::new(*owner, peer.key))
+    }
+
+    /// Returns the group ID and the network of each key.
+    pub fn networks(&self) -> impl Iterator<Item = (u32, IpNet)> {
+        self.peers.iter().map(|(entry, _)| *entry)
     }
 
     pub fn key(&self, group_id: u32, address: IpAddr) -> Option<PublicKey> {
@@ -66,7 +79,8 @@ impl PeerTable {
     pub(crate) fn find(&self, group_id: u32, address: IpAddr) -> Option<&Arc<PairPeer>> {
         let mut longest_first = self.prefix_lengths.iter().rev();
         longest_first.find_map(|length| {
-            self.peers.get(&(group_id, IpNet::new(address, *length).ok()?.trunc()))
+            let network = IpNet::new(address, *length).ok()?.trunc();
+            self.peers.get(&(group_id, network)).map(|(_, peer)| peer)
         })
     }
 
@@ -81,7 +95,7 @@ impl PeerTable {
     }
 
     pub(super) fn contacts(&self) -> impl Iterator<Item = &Arc<Contact>> {
-        self.peers.iter().filter_map(|(_, it)| it.contact.get()?.as_ref())
+        self.peers.iter().filter_map(|(_, (_, peer))| peer.contact.get()?.as_ref())
     }
 }
 

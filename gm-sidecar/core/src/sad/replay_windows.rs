@@ -138,7 +138,8 @@ mod tests {
         for sender in (0..8).map(SenderId) {
             assert!(windows.lock_table_for_sender(sender).accept(Spi(1), sender, 7));
         }
-        let (kept, evicted) = (4, 4);
+        let kept = 4;
+        let evicted = 4;
         assert_eq!(windows.usage(), ReplayWindowUsage { kept, evicted });
     }
 

@@ -35,7 +35,8 @@ fn clone_blocks_traffic_until_it_has_new_sender_id() {
 #[test]
 fn suspended_member_keeps_keys_and_reregisters_over_new_ike_sa() {
     let mut world = World::registered(1);
-    let (before, attempts) = (world.status().sender_id, world.attempts.len());
+    let before = world.status().sender_id;
+    let attempts = world.attempts.len();
     world.member.handle_suspension(world.now);
     assert_eq!(world.spis(), [0x1700], "the keys stay in use");
     world.run_until_registered();

@@ -43,7 +43,8 @@ fn rekeyed_world() -> (World, Instant) {
 #[test]
 fn rollover_follows_activation_and_deactivation_delays() {
     let (mut world, activation) = rekeyed_world();
-    let (old, new) = (sa(&world, 0x1700), sa(&world, 0x2000));
+    let old = sa(&world, 0x1700);
+    let new = sa(&world, 0x2000);
     assert!(approx_eq(new.activate_at, activation), "all senders switch keys at the same time");
     assert_eq!(old.stop_sending_at, new.activate_at, "no gap and no overlap");
     assert_eq!(old.delete_at, new.activate_at + seconds(2), "the deactivation delay");
@@ -145,7 +146,8 @@ fn deleted_key_lasts_until_successor_activates_despite_fast_clock() {
     let datagrams = world.groups[0].rekey(now, &[0x2000], &options);
     world.deliver_rekey(&datagrams);
     world.run_for(seconds(1));
-    let (old, new) = (sa(&world, 0x1700), sa(&world, 0x2000));
+    let old = sa(&world, 0x1700);
+    let new = sa(&world, 0x2000);
     assert!(new.activate_at > now + seconds(4), "the pseudotime was corrected");
     assert_eq!(old.stop_sending_at, new.activate_at, "no gap");
 }
@@ -230,7 +232,8 @@ fn expired_spi_does_not_trigger_registration() {
     let (mut world, _) = rekeyed_world();
     world.run_for(seconds(60));
     assert_eq!(world.spis(), [0x2000]);
-    let (local, peer) = ("10.1.0.2", "10.1.0.9");
+    let local = "10.1.0.2";
+    let peer = "10.1.0.9";
     let address = |text: &str| text.parse().expect("address");
     for _ in 0..5 {
         world.member.handle_unknown_spi(

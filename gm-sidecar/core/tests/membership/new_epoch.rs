@@ -22,7 +22,8 @@ fn old_epoch_keys_stay_in_use_until_new_keys_activate() {
     let datagrams = group.rekey(began, &[0x1700, 0x2000], &RekeyOptions::default());
     world.deliver_rekey(&datagrams);
     world.run_for(Duration::from_secs(60));
-    let (epoch, group) = (world.now, &mut world.groups[0]);
+    let epoch = world.now;
+    let group = &mut world.groups[0];
     let extra =
         RekeyOptions { deletes: vec![Delete::new_member_exclusion()], ..RekeyOptions::default() };
     let datagrams = group.rekey(epoch, &[], &extra);
@@ -53,7 +54,8 @@ fn old_epoch_keys_stay_in_use_until_new_keys_activate() {
 #[test]
 fn a_late_rekey_of_the_old_epoch_brings_no_key_for_the_new_sender_id() {
     let mut world = World::registered(1);
-    let (now, group) = (world.now, &mut world.groups[0]);
+    let now = world.now;
+    let group = &mut world.groups[0];
     group.add_tek(0x2000, now, Duration::from_secs(3600));
     let late = group.rekey(now, &[0x1700, 0x2000], &RekeyOptions::default());
     group.begin_epoch();

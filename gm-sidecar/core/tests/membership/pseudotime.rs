@@ -104,7 +104,8 @@ fn retired_key_is_not_reinstalled_when_key_server_time_goes_back() {
     assert_eq!(world.spis(), [0x2000]);
     // Simulate a 20 s suspension of the key server, for which the first key is still active and the
     // second is staged.
-    let (now, group) = (world.now, &mut world.groups[0]);
+    let now = world.now;
+    let group = &mut world.groups[0];
     group.start += seconds(20);
     group.teks[1].activation = now + seconds(10);
     let datagrams = group.rekey(now, &[0x1700, 0x2000], &RekeyOptions::default());

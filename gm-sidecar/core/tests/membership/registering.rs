@@ -179,8 +179,8 @@ fn every_registration_grants_new_sender_id() {
 #[test]
 fn unknown_spi_registrations_are_rate_limited() {
     let mut world = World::registered(1);
-    let (local, peer) =
-        ("10.1.0.2".parse().expect("address"), "10.1.0.9".parse().expect("address"));
+    let local = "10.1.0.2".parse().expect("address");
+    let peer = "10.1.0.9".parse().expect("address");
     let forge = |world: &mut World, times: u32, interval: Duration| {
         for _ in 0..times {
             let now = world.now;

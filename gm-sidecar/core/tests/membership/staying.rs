@@ -76,12 +76,14 @@ fn rekey_signature_excludes_non_esp_marker() {
         let activation = world.now + seconds(5);
         world.groups[0].add_tek(0x2000, activation, seconds(3600));
         let datagrams = world.groups[0].rekey(world.now, &[0x2000], &RekeyOptions::default());
-        let (mut local, mut remote) = (member_address(), server_address(0));
+        let mut local = member_address();
+        let mut remote = server_address(0);
         local.set_port(port);
         remote.set_port(port);
         let marker: &[u8] = if port == 4500 { &NON_ESP_MARKER } else { &[] };
         for datagram in &datagrams {
-            let (now, clock) = (world.now, world.wall_clock);
+            let now = world.now;
+            let clock = world.wall_clock;
             let datagram = [marker, datagram].concat();
             world.member.handle_datagram(now, clock, local, remote, &datagram, &mut world.entropy);
         }
@@ -218,7 +220,8 @@ fn address_change_triggers_registration_and_keeps_keys() {
         };
         world.events.iter().filter(is_address_change).count()
     };
-    let (old, new) = (member_address(), SocketAddr::from(([10, 2, 0, 2], 848)));
+    let old = member_address();
+    let new = SocketAddr::from(([10, 2, 0, 2], 848));
     let mut world = World::new(1);
     for _ in 0..3 {
         observe(&mut world, new);

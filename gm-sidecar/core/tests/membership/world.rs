@@ -5,8 +5,9 @@ use std::collections::BTreeMap;
 use std::net::SocketAddr;
 use std::time::{Duration, Instant};
 use test_support::SeededEntropy;
+use test_support::SinglePsk;
 
-use gikev2::exchange::authentication::{Credentials, PreSharedKeys};
+use gikev2::exchange::authentication::Credentials;
 use gikev2::exchange::identity::IdentityPattern;
 use gikev2::exchange::proposal::IkeProposal;
 use gikev2::initiator::NatTraversal;
@@ -25,17 +26,6 @@ const MEMBER: &str = "m-1.member.getvpn";
 const KEY: &[u8] = b"a pre-shared key for the tests..";
 /// One-way network delay.
 const NETWORK_DELAY: Duration = Duration::from_millis(5);
-
-struct SinglePsk {
-    identity: Identification,
-    key: Secret,
-}
-
-impl PreSharedKeys for SinglePsk {
-    fn key(&self, identity: &Identification) -> Option<&Secret> {
-        (identity == &self.identity).then_some(&self.key)
-    }
-}
 
 pub(crate) struct Server {
     pub(crate) address: SocketAddr,
@@ -418,7 +408,8 @@ impl World {
     }
 
     fn deliver(&mut self, packet: InFlightPacket) {
-        let (mut local, mut remote) = (packet.destination, packet.source);
+        let mut local = packet.destination;
+        let mut remote = packet.source;
         if let Some(nat_address) = self.nat_address {
             if packet.to_server {
                 remote.set_ip(nat_address.ip());

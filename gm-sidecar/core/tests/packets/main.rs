@@ -13,5 +13,4 @@ mod reference;
 mod segments;
 mod sending;
 mod sizes;
-mod translations;
 mod world;

@@ -100,7 +100,8 @@ fn each_association_uses_its_own_cipher() {
 fn any_member_can_open_packet_after_route_change() {
     let now = Instant::now();
     let mut sender = Member::new(1, now);
-    let (mut first, mut second) = (Member::new(2, now), Member::new(3, now));
+    let mut first = Member::new(2, now);
+    let mut second = Member::new(3, now);
     let packet = PacketSpec::default().build();
     let mut deliver = |receiver: &mut Member| {
         sender.seal(&packet);
@@ -117,7 +118,8 @@ fn any_member_can_open_packet_after_route_change() {
 fn ten_thousand_senders_share_one_sa_with_one_window_each() {
     const SENDERS: u32 = 10_000;
     let now = Instant::now();
-    let (mut sender, mut receiver) = (Member::new(1, now), Member::new(SENDERS + 1, now));
+    let mut sender = Member::new(1, now);
+    let mut receiver = Member::new(SENDERS + 1, now);
     let windows = Arc::new(ReplayWindows::new(65_536, QueueCount::ONE));
     receiver.inbound = Inbound::for_queue(Arc::clone(&windows), 0);
     let packet = PacketSpec::default().build();

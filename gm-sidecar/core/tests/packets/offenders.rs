@@ -48,7 +48,8 @@ fn expect_rejection(
 #[test]
 fn replay_is_attributed_to_inner_source_despite_spoofed_outer_source() {
     let now = Instant::now();
-    let (mut sender, mut receiver) = (Member::new(5, now), Member::new(2, now));
+    let mut sender = Member::new(5, now);
+    let mut receiver = Member::new(2, now);
     let (outer, packet) = sealed_by(&mut sender);
     receiver.open(&outer, &packet).expect("new");
     let forged = OuterHeader { source: [192, 0, 2, 1].into(), ..outer };
@@ -67,7 +68,8 @@ fn time_window_violation_reports_sender_and_direction() {
     for (milliseconds, offence) in
         [(994_999, InboundDropReason::TooOld), (1_005_001, InboundDropReason::TooNew)]
     {
-        let (mut sender, mut receiver) = (Member::new(5, now), Member::new(2, now));
+        let mut sender = Member::new(5, now);
+        let mut receiver = Member::new(2, now);
         sender.plane.groups[0].pseudotime = Some(Pseudotime { at: now, milliseconds });
         for member in [&mut sender, &mut receiver] {
             member.reinstall_sas(|sa| {
@@ -85,7 +87,8 @@ fn time_window_violation_reports_sender_and_direction() {
 #[test]
 fn forged_packet_is_not_attributed() {
     let now = Instant::now();
-    let (mut sender, mut receiver) = (Member::new(5, now), Member::new(2, now));
+    let mut sender = Member::new(5, now);
+    let mut receiver = Member::new(2, now);
     let (outer, mut packet) = sealed_by(&mut sender);
     receiver.open(&outer, &packet).expect("new");
     // Forge a packet that differs from the received packet only in its ICV.
@@ -105,7 +108,8 @@ fn forged_packet_is_not_attributed() {
 #[test]
 fn packet_behind_a_priority_queue_is_accepted_once() {
     let now = Instant::now();
-    let (mut sender, mut receiver) = (Member::new(5, now), Member::new(2, now));
+    let mut sender = Member::new(5, now);
+    let mut receiver = Member::new(2, now);
     let (outer, delayed) = sealed_by(&mut sender);
     let voice = PacketSpec { class: 46 << 2, ..PacketSpec::default() }.build();
     for _ in 0..5000 {

@@ -5,11 +5,11 @@ use std::net::IpAddr;
 use std::sync::Arc;
 use std::time::Instant;
 
-use crds::pair_keys::PublicKey;
+use crds::pair_keys::{Owner, PeerKey, PublicKey};
+use crds::pod::HELLO_PORT;
 use gm_core::DropReason;
 use gm_core::esp::pair_keys::{GroupSecret, PrivateKey};
 use gm_core::esp::{Algorithm, KeyMaterial, SenderId, Spi};
-use gm_core::feed::HELLO_PORT;
 use gm_core::ip::Family;
 use gm_core::sad::{OutboundOutcome, PeerTable};
 use gm_core::spd::Action;
@@ -39,7 +39,7 @@ fn roster(own: u8) -> PeerTable {
 }
 
 fn set_key(peers: &mut PeerTable, host: u8, key: Option<PublicKey>) {
-    peers.set(1, IpAddr::from([10, 0, 0, host]).into(), key);
+    peers.set(1, IpAddr::from([10, 0, 0, host]).into(), key.map(|key| PeerKey::new(Owner(0), key)));
 }
 
 fn update(member: &mut Member, peers: &PeerTable) {
@@ -105,7 +105,8 @@ fn add_group_key(member: &mut Member, sender: u32, group: usize) {
     let mut sa = association(0x4002, Family::V4, sender, member.now);
     (sa.group, sa.association) = (group, 2);
     member.plane.associations.push(Arc::new(sa));
-    let (mut rule, mut other) = (protect_all_rules().remove(0), member.plane.groups[0].clone());
+    let mut rule = protect_all_rules().remove(0);
+    let mut other = member.plane.groups[0].clone();
     (rule.action, other.group_id, other.rules) =
         (Action::Protect { association: 2 }, 2, Vec::new());
     member.plane.groups.push(other);
@@ -121,7 +122,8 @@ fn keys_and_packets_equal_the_published_vectors() {
         hex::decode(text.expect(name)).expect("hex")
     };
     let bytes = |key: KeyMaterial| [key.key(), &key.salt()].concat();
-    let (a, b) = (private(1).public(), private(2).public());
+    let a = private(1).public();
+    let b = private(2).public();
     assert_eq!([a.0.to_vec(), b.0.to_vec()], ["public A", "public B"].map(vector));
     let shared = private(2).agree(&a).expect("a valid point");
     assert_eq!(bytes(group_secret().pair_key(&shared, &a, &b)), vector("A to B"));
@@ -145,7 +147,7 @@ fn a_sender_id_that_is_assigned_twice_repeats_no_nonce() {
         let packets = seal_in_new_process(|bytes| bytes.fill(0x11))
             .into_iter()
             .chain(seal_in_new_process(|bytes| bytes.fill(0x22)));
-        let nonces = BTreeSet::from_iter(packets.map(|packet| packet[8..16].to_vec()));
+        let nonces: BTreeSet<_> = packets.map(|packet| packet[8..16].to_vec()).collect();
         assert_eq!(nonces.len(), 2_000);
     }
 }
@@ -312,7 +314,8 @@ fn deriving_a_key_again_resets_neither_nonces_nor_replay_windows() {
 #[test]
 fn a_gateway_proves_its_network() {
     let ([mut gateway, mut to, mut attacker], mut peers) = (members(PAIRS), roster(2));
-    peers.set(1, "10.0.7.0/24".parse().expect("a network"), Some(private(1).public()));
+    let key = PeerKey::new(Owner(0), private(1).public());
+    peers.set(1, "10.0.7.0/24".parse().expect("a network"), Some(key));
     update(&mut to, &peers);
     let packet = edit(secret(), 14, 0x0709);
     assert_eq!(send(&mut gateway, &mut to, &packet), Ok(()));

@@ -135,7 +135,8 @@ fn ignores_icmp_error_for_unprotected_addresses() {
     let mut member = member();
     member.seal(&large_packet(false).build());
     let read = IcmpPacketTooBig::parse(&too_big_error(&member, 1400)).expect("a report");
-    let (here, there) = (V4.0.into(), V4.1.into());
+    let here = V4.0.into();
+    let there = V4.1.into();
     let permit = |from: IpAddr, to: IpAddr| Rule {
         selector: selector([from, to], [from, to]),
         action: Action::Protect { association: 1 },

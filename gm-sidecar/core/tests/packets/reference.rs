@@ -65,7 +65,8 @@ fn opens_reference_packet_and_detects_any_bit_flip() {
 #[test]
 fn packets_of_every_length_round_trip() {
     let now = Instant::now();
-    let (mut left, mut right) = (Member::new(1, now), Member::new(2, now));
+    let mut left = Member::new(1, now);
+    let mut right = Member::new(2, now);
     for v6 in [false, true] {
         for length in 0..70 {
             let packet =

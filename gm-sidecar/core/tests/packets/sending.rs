@@ -54,7 +54,7 @@ fn connections_to_one_peer_share_a_burst_and_queues_use_different_ports() {
         }
         member.outbound.flush(member.now, &mut member.wire);
         let bursts = member.wire.bursts.iter();
-        let ports = Vec::from_iter(bursts.map(|(route, ..)| route.source_port_index as usize));
+        let ports: Vec<_> = bursts.map(|(route, ..)| route.source_port_index as usize).collect();
         assert_eq!(ports, [queue]);
         assert_eq!(decrypt_sent(&member).len(), 32);
     }

@@ -172,8 +172,8 @@ impl Member {
 
     /// Recreates the default SAs, applies `change` to each, and installs them.
     pub(crate) fn reinstall_sas(&mut self, change: impl Fn(&mut SecurityAssociation)) {
-        let (now, sender) =
-            (self.now, self.plane.associations[0].sender_ids.first().map_or(0, |sender| sender.0));
+        let now = self.now;
+        let sender = self.plane.associations[0].sender_ids.first().map_or(0, |sender| sender.0);
         self.plane.associations = [(0x4001, Family::V4), (0x6002, Family::V6)]
             .map(|(spi, family)| {
                 let mut sa = association(spi, family, sender, now);

@@ -4,6 +4,8 @@
 use std::path::Path;
 
 use gm_core::member::TrafficPlan;
+use gm_firewall::Firewall;
+use gm_firewall::layout::Mark;
 use serde::de::DeserializeOwned;
 use serde_json::{Map, Value};
 
@@ -13,8 +15,6 @@ use crds::member_config::{
 };
 
 use super::{ExplicitNetwork, build_selectors};
-use crate::kernel::netfilter::layout::Mark;
-use crate::kernel::nftables::Firewall;
 
 /// Firewall rules for a member whose configuration is invalid.
 #[derive(Debug)]

@@ -50,8 +50,10 @@ pub fn render(report: &Report) -> String {
         lines.push(format!("dropped         {count} {reason}"));
     }
     for flow in report.recent_drops.iter().take(MAX_DROPPED_FLOWS) {
-        let (peer, reason) = (flow.describe_peer(), &flow.reason);
-        let (packets, age) = (flow.packets, flow.last_seen_seconds);
+        let peer = flow.describe_peer();
+        let reason = &flow.reason;
+        let packets = flow.packets;
+        let age = flow.last_seen_seconds;
         lines.push(format!("last dropped    {packets} {peer} as {reason}, {age}s ago"));
     }
     let unmatched: u64 = report.guard.unmatched.values().sum();
@@ -65,7 +67,9 @@ pub fn render(report: &Report) -> String {
         lines.push("access list".to_owned());
     }
     for entry in &report.access_list {
-        let (number, origin, action) = (entry.number, &entry.origin, &entry.action);
+        let number = entry.number;
+        let origin = &entry.origin;
+        let action = &entry.action;
         let flow = format_flow(&entry.flow);
         lines.push(format!("  {number:<5}{origin:<18}{action:<25}{flow}"));
     }

@@ -37,8 +37,10 @@ impl Backend {
         let Ok(material) = KeyMaterial::new(Algorithm::Aes256Gcm, &[0x5a; 36]) else {
             return Self::Ring;
         };
-        let (ring, aws_lc) = (Self::Ring.expand_key(&material), Self::AwsLc.expand_key(&material));
-        let (mut ring_best, mut aws_lc_best) = (Duration::MAX, Duration::MAX);
+        let ring = Self::Ring.expand_key(&material);
+        let aws_lc = Self::AwsLc.expand_key(&material);
+        let mut ring_best = Duration::MAX;
+        let mut aws_lc_best = Duration::MAX;
         for _ in 0..BENCHMARK_ROUNDS {
             ring_best = ring_best.min(benchmark_round(ring.as_ref()));
             aws_lc_best = aws_lc_best.min(benchmark_round(aws_lc.as_ref()));
@@ -190,7 +192,8 @@ mod tests {
     fn both_backends_match_rustcrypto() {
         let material: Vec<u8> = (0..36).collect();
         let key = KeyMaterial::new(Algorithm::Aes256Gcm, &material).expect("36 bytes");
-        let (nonce, aad) = ([7; 12], [9; 8]);
+        let nonce = [7; 12];
+        let aad = [9; 8];
         let mut expected = vec![0x5a; 333];
         let cipher = aes_gcm::Aes256Gcm::new_from_slice(key.key()).expect("32 bytes");
         let tag = cipher

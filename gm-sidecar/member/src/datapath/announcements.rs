@@ -8,12 +8,14 @@ use std::time::{Duration, Instant};
 use crds::announcements::AnnouncementStep;
 use gm_core::announcements::{AnnouncedFlow, HoldQueue};
 use gm_core::ip::coalesce::GsoSupport;
+use gm_firewall::Firewall;
+use gm_firewall::layout::TableId;
+use gm_firewall::nft::TableName;
+use gm_firewall::rules::announcements;
 use socket2::{Domain, Protocol, Socket, Type};
 
 use super::tun_writer::{DeliveryStats, write_packets_to_tun};
-use crate::kernel::netfilter::layout::{TableId, TableName};
 use crate::kernel::netfilter::set_elements::SetElementClient;
-use crate::kernel::nftables::{Firewall, announcements};
 
 /// What the packet threads do about announcements.
 #[derive(Default)]
@@ -86,7 +88,7 @@ impl HeldPackets {
     #[inline]
     pub(super) fn hold(&mut self, table: &TableName, packet: &[u8], now: Instant) -> bool {
         let client = &mut self.client;
-        (self.queue).hold(packet, now, |flow| look_up(client, table, flow))
+        self.queue.hold(packet, now, |flow| look_up(client, table, flow))
     }
 
     /// See [`HoldQueue::release`]. Without a table, no packet waits any longer.
@@ -103,7 +105,7 @@ impl HeldPackets {
         };
         let client = &mut self.client;
         match table {
-            Some(table) => (self.queue).release(now, |flow| look_up(client, table, flow), deliver),
+            Some(table) => self.queue.release(now, |flow| look_up(client, table, flow), deliver),
             None => self.queue.drain(deliver),
         }
         delivered

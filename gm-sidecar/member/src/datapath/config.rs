@@ -43,7 +43,7 @@ impl Default for Config {
             udp_port: 4500,
             udp: true,
             raw: false,
-            extra_source_ports: gm_core::feed::SOURCE_PORTS - 1,
+            extra_source_ports: gm_feed::SOURCE_PORTS - 1,
             multicast_interface: 0,
             queues: QueueCount::ONE,
         }

@@ -52,7 +52,8 @@ impl DatapathFds {
     /// Receives the TUN and socket descriptors from the previous member process. `mark` must be the
     /// `SO_MARK` value that the sockets already have.
     pub fn receive(from: &UnixStream, mark: u32) -> io::Result<Self> {
-        let (mut devices, mut sockets) = (Vec::new(), Vec::new());
+        let mut devices = Vec::new();
+        let mut sockets = Vec::new();
         while let (tag, Some(fd)) = receive_fd(from)? {
             let kind = SocketKind::ALL.into_iter().find(|it| *it as u8 == tag);
             match (kind, sockets.last_mut()) {

@@ -25,7 +25,7 @@ use super::pmtu_listener::PmtuListener;
 use super::receiving::Receiver;
 use super::rx_fast_path::RxFastPath;
 use super::sending::Sender;
-use super::shared_state::{DatapathState, MulticastReplication};
+use super::shared_state::DatapathState;
 use super::sockets::Sockets;
 use super::worker::Worker;
 use super::{Config, StartError, sys, tun_netlink};
@@ -128,7 +128,8 @@ impl Handle {
             name: config.tun_name.clone(),
             source: error.into(),
         })?;
-        let (tuns, sockets) = (fds.devices.clone(), fds.sockets.clone());
+        let tuns = fds.devices.clone();
+        let sockets = fds.sockets.clone();
         let offloads = tuns.first().map(|tun| sys::enable_offloads(tun));
         let offloads = offloads.unwrap_or_default();
         let provider = CipherProvider::select_fastest();
@@ -235,7 +236,7 @@ impl Handle {
     /// Returns the raw ESP flows that nftables should divert from the IP stack.
     pub(crate) fn fast_path_flows(
         &self,
-    ) -> std::collections::BTreeSet<crate::kernel::nftables::EspFlow> {
+    ) -> std::collections::BTreeSet<gm_firewall::rules::EspFlow> {
         self.fast_path.flows(runtime::clock::now())
     }
 
@@ -285,11 +286,6 @@ impl Handle {
     fn socket_for_ioctl(&self) -> Option<RawFd> {
         let source = self.fds.sockets.first()?.sockets_for_receiving().next()?;
         Some(source.socket.as_raw_fd())
-    }
-
-    /// Configures groups to send each multicast packet as unicast copies to a list of peers.
-    pub fn set_multicast_replication(&self, copies: MulticastReplication) {
-        self.shared.copies.store(Arc::new(copies));
     }
 
     /// Sets the TUN device's MTU to the largest plaintext packet size that the installed SAs allow.
@@ -383,6 +379,10 @@ impl Handle {
 
     pub(crate) fn drop_counters(&self) -> Arc<DropCounters> {
         Arc::clone(&self.shared.drops)
+    }
+
+    pub(crate) fn heard_peers(&self) -> Arc<gm_core::heard_peers::HeardPeers> {
+        Arc::clone(&self.shared.heard)
     }
 
     pub fn tun_mtu(&self) -> u16 {

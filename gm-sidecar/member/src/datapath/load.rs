@@ -72,20 +72,22 @@ mod tests {
     ) -> [bool; 2] {
         let start = Instant::now();
         let mut meter = LoadMeter::new(start);
-        let results = Vec::from_iter((0..=250).map(|time| {
-            let sent_packets = packets_per_millisecond * time.min(50);
-            let totals = TrafficTotals {
-                sent_packets,
-                sent_bytes: sent_packets * length,
-                ..TrafficTotals::default()
-            };
-            meter.update(
-                start + Duration::from_millis(time),
-                backlogged && time <= 50,
-                || totals,
-                || congested && time <= 50,
-            )
-        }));
+        let results: Vec<_> = (0..=250)
+            .map(|time| {
+                let sent_packets = packets_per_millisecond * time.min(50);
+                let totals = TrafficTotals {
+                    sent_packets,
+                    sent_bytes: sent_packets * length,
+                    ..TrafficTotals::default()
+                };
+                meter.update(
+                    start + Duration::from_millis(time),
+                    backlogged && time <= 50,
+                    || totals,
+                    || congested && time <= 50,
+                )
+            })
+            .collect();
         [results[50], results[250]]
     }
 

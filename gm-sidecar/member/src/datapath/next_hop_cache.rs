@@ -235,8 +235,7 @@ mod tests {
     use super::*;
     use crate::datapath::Config;
     use crate::datapath::sockets::Sockets as EspSockets;
-    use crate::kernel::netfilter::nft::apply_nft_script;
-    use crate::test_support::test_netns::{in_new_netns, ip};
+    use crate::test_support::test_netns::{in_new_netns, ip, nft};
 
     const ROUTE: Route = Route {
         family: Family::V4,
@@ -315,7 +314,7 @@ mod tests {
 
             // Packets that third-party rules modify must keep using the IP stack.
             let rules = "table ip t { chain c { type filter hook postrouting priority 0; ip ttl set 9; }; }";
-            apply_nft_script(rules).expect("nft");
+            nft(rules);
             ip("route add 198.51.100.0/24 dev eth0");
             for _ in 0..2 {
                 let (used_stack, changed) = exchange();

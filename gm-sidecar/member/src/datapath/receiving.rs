@@ -20,6 +20,7 @@ use gm_core::ip::coalesce::GsoSupport;
 use gm_core::ip::header::{Header, IPV4_HEADER_LEN};
 use gm_core::ip::{checksum, protocol};
 use gm_core::sad::{Inbound, InstalledDataPlane, OuterHeader};
+use gm_firewall::nft::TableName;
 use tokio::sync::mpsc;
 
 use super::announcements::HeldPackets;
@@ -31,7 +32,6 @@ use super::sockets::Sockets;
 use super::steering::RxSocket;
 use super::sys::{self, RecvMeta};
 use super::tun_writer::{DeliveryStats, write_packets_to_tun};
-use crate::kernel::netfilter::layout::TableName;
 
 /// Number of bytes of non-TCP traffic to collect before writing it to the TUN device. Writing more
 /// at once would overflow the application's socket buffer. One full GRO batch already exceeds this
@@ -40,7 +40,7 @@ use crate::kernel::netfilter::layout::TableName;
 /// TCP traffic is exempt. It is collected until this thread's receive buffer is full.
 const TUN_WRITE_THRESHOLD_BYTES: usize = 49_152;
 /// Buffer size in bytes for each packet read from the `AF_PACKET` socket (the fast path).
-const FAST_PATH_BUFFER_LEN: usize = crate::kernel::nftables::FAST_PATH_MAX_PACKET_LEN + 1;
+const FAST_PATH_BUFFER_LEN: usize = gm_firewall::rules::FAST_PATH_MAX_PACKET_LEN + 1;
 /// Maximum number of batches to read from one socket before moving on to the next socket.
 const MAX_BATCHES_PER_SOCKET: usize = 32;
 /// Maximum ratio of socket reads to TUN device writes, counted in buffers. Reading ahead keeps
@@ -147,7 +147,7 @@ impl Receiver {
         state.inbound.set_accept_multicast_over_unicast(self.shared.copies.load().accepts_copies);
         let announcements = self.shared.announcements.load();
         let mut batch = ReceiveBatch {
-            announced: (announcements.table.as_ref()).filter(|_| !self.shared.is_stopping()),
+            announced: announcements.table.as_ref().filter(|_| !self.shared.is_stopping()),
             held: &mut state.held,
             installed: &installed,
             inbound: &mut state.inbound,
@@ -276,7 +276,8 @@ impl Receiver {
         socket: RawFd,
         source: RxSocket<'_>,
     ) -> bool {
-        let (used, packets) = (rx_buffer.used, rx_buffer.inner.len());
+        let used = rx_buffer.used;
+        let packets = rx_buffer.inner.len();
         while !rx_buffer.is_full()
             && (rx_buffer.used - used <= TUN_WRITE_THRESHOLD_BYTES || is_last_packet_tcp(rx_buffer))
             && rx_buffer.inner.len() - packets < batch.max_packets
@@ -323,6 +324,7 @@ impl Receiver {
             traffic_class: received.traffic_class,
             encapsulation: source.encapsulation,
         };
+        let accepted = rx_buffer.inner.len();
         let mut offset = start;
         while offset < end {
             let next = (offset + received.segment_size).min(end);
@@ -333,6 +335,9 @@ impl Receiver {
                 rx_buffer.inner.push(range);
             }
             offset = next;
+        }
+        if rx_buffer.inner.len() > accepted {
+            self.shared.heard.record(outer.source);
         }
     }
 
@@ -367,6 +372,7 @@ impl Receiver {
             return;
         };
         rx_buffer.inner.push(inner);
+        self.shared.heard.record(outer.source);
         if let Some(flow) = flow
             && batch.fast_path_limiter.try_acquire(flow, batch.now)
         {

@@ -14,10 +14,10 @@ use std::sync::{Arc, Mutex, OnceLock};
 use std::time::{Duration, Instant};
 
 use gm_core::ip::header::Header;
+use gm_firewall::rules::EspFlow;
 use runtime::lock;
 
 use super::sockets::Sockets;
-use crate::kernel::nftables::EspFlow;
 
 const FLOW_LIFETIME: Duration = Duration::from_secs(60);
 const MAX_FLOWS: usize = 65_536;
@@ -87,7 +87,7 @@ impl RxFastPath {
         let flows = {
             let mut flows = lock(&self.flows);
             flows.retain(|_, until| now < *until);
-            Vec::from_iter(flows.keys().copied())
+            flows.keys().copied().collect::<Vec<_>>()
         };
         let enable = || {
             let result = self.sockets.iter().try_for_each(|it| it.enable_fast_path());
@@ -113,11 +113,11 @@ mod tests {
     use super::*;
     use crate::datapath::{Config, sys};
     use crate::kernel::install_table;
-    use crate::kernel::netfilter::layout::TableId;
     use crate::kernel::netfilter::set_elements::SetElementClient;
-    use crate::kernel::nftables::FAST_PATH_MAX_PACKET_LEN;
     use crate::test_support::rules::ruleset;
     use crate::test_support::test_netns::{in_new_netns, ip};
+    use gm_firewall::layout::TableId;
+    use gm_firewall::rules::FAST_PATH_MAX_PACKET_LEN;
 
     const TEST_FLOW: EspFlow = EspFlow {
         source: Ipv4Addr::new(192, 0, 2, 2),

@@ -104,7 +104,8 @@ impl Sender {
         let mut reads = 0;
         let mut failed = false;
         loop {
-            let (mut ahead, mut skipped_backlog) = (0, false);
+            let mut ahead = 0;
+            let mut skipped_backlog = false;
             while !failed
                 && reads < max_reads
                 && ahead < MAX_TUN_READS_PER_SEND

@@ -9,16 +9,17 @@ use arc_swap::ArcSwap;
 use crds::announcements::AnnouncementStep;
 use gm_core::drop_reason::DropCounters;
 use gm_core::drop_sources::{DropSource, DropSourceTable};
+use gm_core::heard_peers::HeardPeers;
 use gm_core::ip::flow::Flow;
 use gm_core::sad::{
     IcmpPacketTooBig, InstalledDataPlane, PeerTable, QueueCount, ReplayWindows, TrafficCounters,
     TrafficTotals,
 };
+use gm_firewall::Firewall;
 use nix::sys::eventfd::{EfdFlags, EventFd};
 use runtime::lock;
 
 use super::announcements::Announcements;
-use crate::kernel::nftables::Firewall;
 
 /// Maximum number of path MTU reports queued for a send thread.
 const MAX_PENDING_PMTU_REPORTS: usize = 64;
@@ -47,6 +48,7 @@ pub(super) struct DatapathState {
     pub(super) copies: ArcSwap<MulticastReplication>,
     pub(super) announcements: ArcSwap<Announcements>,
     pub(super) drops: Arc<DropCounters>,
+    pub(super) heard: Arc<HeardPeers>,
     pub(super) windows: Arc<ReplayWindows>,
     queues: Vec<Queue>,
     activated: OnceLock<()>,
@@ -107,6 +109,7 @@ impl DatapathState {
             copies: ArcSwap::default(),
             announcements: ArcSwap::default(),
             drops: Arc::new(DropCounters::default()),
+            heard: Arc::default(),
             windows: Arc::new(ReplayWindows::new(senders, queues)),
             queues: (0..queues.count()).map(|_| Queue::new()).collect::<nix::Result<_>>()?,
             activated: OnceLock::new(),
@@ -222,6 +225,13 @@ impl PeerHandle {
             && shared.peers.load().revision() != peers.revision()
         {
             shared.peers.store(Arc::new(peers.clone()));
+        }
+    }
+
+    /// Configures groups to send each multicast packet as unicast copies to a list of peers.
+    pub(crate) fn set_multicast_replication(&self, copies: MulticastReplication) {
+        if let Some(shared) = self.0.upgrade() {
+            shared.copies.store(Arc::new(copies));
         }
     }
 

@@ -8,6 +8,7 @@ use gm_core::esp::Encapsulation;
 use gm_core::ip::Family;
 use gm_core::ip::protocol;
 use gm_core::sad::QueueCount;
+use gm_firewall::layout::Mark;
 use nix::poll::{PollFd, PollFlags, PollTimeout, poll};
 use nix::sys::socket::{setsockopt, sockopt};
 use socket2::{Domain, Protocol, Socket, Type};
@@ -15,7 +16,6 @@ use socket2::{Domain, Protocol, Socket, Type};
 use super::config::{Config, StartError};
 use super::steering::RxSocket;
 use super::{steering, sys};
-use crate::kernel::netfilter::layout::Mark;
 
 /// Socket receive buffer size in bytes, large enough to avoid drops while the receive thread
 /// sleeps.
@@ -223,7 +223,8 @@ impl Sockets {
     /// Returns whether a send buffer is more than half full, so that sending may soon block.
     pub(super) fn is_congested(&self) -> bool {
         let all = self.udp.iter().flatten().chain(self.raw.iter().flatten());
-        let mut sockets = Vec::from_iter(all.map(|it| PollFd::new(it.as_fd(), PollFlags::POLLOUT)));
+        let mut sockets: Vec<_> =
+            all.map(|it| PollFd::new(it.as_fd(), PollFlags::POLLOUT)).collect();
         poll(&mut sockets, PollTimeout::ZERO).is_ok()
             && sockets.iter().any(|it| it.any() == Some(false))
     }

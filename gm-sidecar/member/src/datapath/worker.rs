@@ -51,7 +51,8 @@ impl Worker {
     /// Forwards packets until the data path is stopped.
     pub(super) fn run(&self) {
         let Receiver { shared, queue, .. } = &self.receiver;
-        let (mut receiving, mut sending) = (self.receiver.new_state(), self.sender.new_state());
+        let mut receiving = self.receiver.new_state();
+        let mut sending = self.sender.new_state();
         let mut busy_poll = BusyPoll::new();
         shared.wait_until_active();
         let mut load = LoadMeter::new(Instant::now());
@@ -118,7 +119,8 @@ impl Worker {
             if ready & WAKE_EPOLL_TOKEN != 0 {
                 shared.handle_wake(*queue, ThreadRole::In);
             }
-            let (now, is_sparse) = (Instant::now(), busy_poll.is_traffic_sparse());
+            let now = Instant::now();
+            let is_sparse = busy_poll.is_traffic_sparse();
             let mut batch = BatchStats::default();
             if ready != TUN_EPOLL_TOKEN || has_work || has_held {
                 batch = self.receiver.receive(receiving, ready, is_sparse, now);

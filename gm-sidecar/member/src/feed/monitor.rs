@@ -7,16 +7,16 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use crds::feed::{FlowDirection, MigrationStep, TrafficReport, Verdict};
-use gm_core::feed::{MemberFeed, Observation};
 use gm_core::recent_drops::DroppedPackets;
+use gm_feed::{LARGE_PROBE, MemberFeed, Observation};
+use gm_firewall::roster_sets::{RosterSets, select_exposed};
+use gm_firewall::rules::flow_sets::FlowSet;
 use runtime::{clock, lock};
 use tokio::time::MissedTickBehavior;
 
-use super::Feed;
 use super::probes::ProbeSocket;
-use super::roster_reader::select_exposed;
+use super::{Feed, State};
 use crate::await_or_pending;
-use crate::kernel::nftables::flow_sets::FlowSet;
 use crate::kernel::open_connections::TcpSockets;
 
 /// Interval for probing other members during a migration to encryption. The report to the operator
@@ -30,6 +30,8 @@ const FLOW_POLL_INTERVAL_TICKS: u32 = 5;
 const PLAINTEXT_SENDER_WINDOW: Duration = Duration::from_secs(120);
 /// Time after its last packet in which a dropped flow can hold a migration.
 const ACTIVE_DROP_WINDOW: Duration = Duration::from_secs(4);
+/// Time after its last packet in which a dropped inbound flow is reported for its client.
+const REFUSED_FLOW_WINDOW: Duration = Duration::from_secs(30);
 /// Time after its last packet in which a peer in a linked cluster is probed.
 const LINK_PEER_WINDOW_SECONDS: u32 = 10;
 
@@ -74,8 +76,9 @@ impl Feed {
                     )
                     .ok();
             }
+            self.lock_state().has_probe_socket = socket.is_some();
             for (socket, (peer, port)) in socket.iter().cycle().zip(probes) {
-                socket.send_request(peer, port, self.lock_state().mtu);
+                socket.send_request(peer, port, self.lock_state().probe_size(peer, port));
             }
         }
     }
@@ -86,8 +89,8 @@ impl Feed {
         loop {
             let (peer, port) = socket.next_probe_response(is_member).await?;
             let mut state = self.lock_state();
-            if let Some(next) = state.feed.handle_probe_response(peer, port) {
-                socket.send_request(peer, next, state.mtu);
+            if let Some(next) = state.feed.handle_probe_response(peer, port, clock::now()) {
+                socket.send_request(peer, next, state.probe_size(peer, next));
             }
         }
     }
@@ -101,12 +104,14 @@ impl Feed {
             self.reset_connections(&vacated);
         }
         let is_migrating = self.read(MemberFeed::is_migrating);
-        let seen = match is_migrating {
-            true => self.read_peers().and_then(|peers| Ok((peers, TcpSockets::list()?.open))),
-            false => Ok(Default::default()),
+        let seen = if is_migrating {
+            self.read_peers().and_then(|peers| Ok((peers, TcpSockets::list()?.open)))
+        } else {
+            Ok(Default::default())
         };
-        let probes =
-            seen.map(|(peers, open)| self.lock_state().feed.start_probe_round(peers, &open));
+        let probes = seen.map(|(peers, open)| {
+            self.lock_state().feed.start_probe_round(peers, &open, clock::now())
+        });
         if is_due && self.read(MemberFeed::should_retry_adoption) {
             self.adopt_connections();
         }
@@ -127,19 +132,19 @@ impl Feed {
         let mut roster = lock(&running.roster);
         let mut peers = roster.read_peer_addresses()?;
         let plaintext = FlowSet::all().filter(|set| set.treatment.verdict() == Verdict::Plaintext);
-        let counters = match needs_counters {
-            true => roster.read_counters(plaintext)?,
-            false => Vec::new(),
-        };
+        let counters = if needs_counters { roster.read_counters(plaintext)? } else { Vec::new() };
         drop(roster);
         // An unanswered probe over a link means a flow that would be cut. So only active flows
         // count there, and not the link's key servers or a peer that has left.
         let is_over_link = |peer| self.read(|feed| feed.link_step(peer).is_some());
         peers.retain(|peer| !is_over_link(*peer));
         peers.extend(counters.iter().filter_map(|counter| {
-            counter.flow.peer.filter(|peer| match is_over_link(*peer) {
-                true => counter.idle_seconds < LINK_PEER_WINDOW_SECONDS,
-                false => is_complete,
+            counter.flow.peer.filter(|peer| {
+                if is_over_link(*peer) {
+                    counter.idle_seconds < LINK_PEER_WINDOW_SECONDS
+                } else {
+                    is_complete
+                }
             })
         }));
         // Probe even from a quiet pod whose routes would cut it off.
@@ -171,20 +176,35 @@ impl Feed {
         drop(status);
 
         let counters = lock(&running.roster).read_counters(FlowSet::all())?;
-        let counters = self.lock_state().count_traffic(running, counters, &drops, now);
+        let heard = running.heard.take();
+        let is_ready = running.health.check_readiness().is_ok();
+        let mut state = self.lock_state();
+        let can_respond = is_ready && state.has_probe_socket;
+        state.feed.observe_paths(&counters, |peer| heard.contains(peer), can_respond, now);
+        let counters = state.count_traffic(running, counters, &drops, now);
+        drop(state);
         let (flows, seconds_since_overflow) = select_exposed(&counters);
-        let is_active = |flow: &&DroppedPackets| {
-            flow.direction == FlowDirection::Outbound && now < flow.last_seen + ACTIVE_DROP_WINDOW
+        let list_drops = |direction, window| {
+            let is_recent = |flow: &&DroppedPackets| {
+                flow.direction == direction && now < flow.last_seen + window
+            };
+            drops.iter().filter(is_recent).map(|flow| flow.to_report(now)).collect()
         };
         Ok(Observation {
-            is_ready: running.health.check_readiness().is_ok(),
+            is_ready,
             flows,
             seconds_since_overflow,
             denies_outsiders: rules.pod.denies_outsiders,
             networks: rules.pod.hosts.networks.clone(),
-            network_policies: rules.network_policies.clone().unwrap_or_default(),
             plaintext_senders,
-            drops: drops.iter().filter(is_active).map(|flow| flow.to_report(now)).collect(),
+            drops: list_drops(FlowDirection::Outbound, ACTIVE_DROP_WINDOW),
+            refused: list_drops(FlowDirection::Inbound, REFUSED_FLOW_WINDOW),
         })
+    }
+}
+
+impl State {
+    fn probe_size(&self, peer: IpAddr, index: u8) -> usize {
+        if index == LARGE_PROBE || self.feed.is_migrating_with(peer) { self.mtu } else { 0 }
     }
 }

@@ -5,18 +5,15 @@ use std::io;
 use std::net::IpAddr;
 
 use crds::feed::CountedFlow;
-use crds::member_config::network_policies::NetworkPolicies;
 use gm_core::esp::pair_keys::PrivateKey;
-use gm_core::feed::KeyRing;
 use gm_core::ip::Family;
 use gm_core::ip::flow::Flow;
 use gm_core::sad::PeerTable;
+use gm_feed::KeyRing;
 
-use super::{Feed, Running, State};
+use super::{Feed, Running};
 use crate::datapath::Handle;
-use crate::kernel::Kernel;
 use crate::kernel::netfilter::conntrack;
-use crate::kernel::netfilter::layout::ENCRYPTED_FLOW;
 
 impl Feed {
     /// Call this before the member starts.
@@ -30,36 +27,17 @@ impl Feed {
         feed.preload_keys();
         data_path.peer_handle().store(feed.keys.table());
     }
-
-    /// Returns whether the kernel's rules change.
-    pub(crate) fn set_network_policies(
-        &self,
-        policies: Option<NetworkPolicies>,
-        kernel: &Kernel,
-    ) -> bool {
-        let mut state = self.lock_state();
-        state.network_policies = policies;
-        state.publish_network_policies(kernel)
-    }
-}
-
-impl State {
-    pub(super) fn publish_network_policies(&self, kernel: &Kernel) -> bool {
-        let policies = self.network_policies.clone().map(|it| self.feed.keys.restrict(it));
-        kernel.update_rules(|it| it.network_policies = policies)
-    }
-}
-
-/// See [`gm_core::feed::Action::ForgetFlows`]. Blocks.
-pub(super) fn forget_flows(addresses: &BTreeSet<IpAddr>) -> io::Result<()> {
-    conntrack::delete_matching(|entry| {
-        let mut ends = [entry.original.source, entry.reply.source].into_iter().flatten();
-        entry.mark & ENCRYPTED_FLOW != 0 && ends.any(|end| addresses.contains(&end))
-    })?;
-    Ok(())
 }
 
 impl Running {
+    /// See [`gm_feed::Action::ForgetFlows`]. Blocks.
+    pub(super) fn forget_flows(&self, addresses: &BTreeSet<IpAddr>) -> io::Result<()> {
+        if self.kernel.may_have_flow(|address| addresses.contains(address)) {
+            conntrack::delete_matching(|entry| entry.is_encrypted_with(addresses))?;
+        }
+        Ok(())
+    }
+
     /// Returns whether the data path accepts only pair keys for the requests and the responses.
     pub(super) fn has_pair_keys(&self, counted: &CountedFlow) -> bool {
         let Some(peer) = counted.peer else {

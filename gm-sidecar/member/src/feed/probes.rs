@@ -2,8 +2,7 @@
 //! member has `direction: InboundOnly`.
 //!
 //! A hello is an empty datagram that announces the sender's address. It gets no response. A probe
-//! is an MTU-sized datagram that tests the encrypted path. The peer responds with a datagram of the
-//! same size.
+//! is a datagram that tests the encrypted path. The peer responds with a datagram of the same size.
 //!
 //! The first byte of a probe is its type. The second selects the outer source port of the request
 //! and of the response.
@@ -11,7 +10,7 @@
 use std::io;
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, UdpSocket};
 
-use gm_core::feed::HELLO_PORT;
+use gm_feed::HELLO_PORT;
 
 const PROBE_TYPE_REQUEST: u8 = 1;
 const PROBE_TYPE_RESPONSE: u8 = 2;
@@ -37,14 +36,15 @@ impl ProbeSocket {
         Ok(Self { socket, buffer: Vec::with_capacity(u16::MAX.into()) })
     }
 
-    pub(super) fn send_request(&self, peer: IpAddr, port: u8, mtu: usize) {
+    /// Pads the packet to `size` bytes, including its IP header.
+    pub(super) fn send_request(&self, peer: IpAddr, port: u8, size: usize) {
         let headers = if peer.is_ipv4() { 28 } else { 48 };
-        self.send(PROBE_TYPE_REQUEST, port, mtu.saturating_sub(headers), peer);
+        self.send(PROBE_TYPE_REQUEST, port, size.saturating_sub(headers), peer);
     }
 
     fn send(&self, kind: u8, port: u8, length: usize, peer: IpAddr) {
         let mut probe = vec![kind, HAS_PORT_INDEX | port];
-        probe.resize(length, 0);
+        probe.resize(length.max(probe.len()), 0);
         let socket = socket2::SockRef::from(&self.socket);
         let hop_limit = BASE_HOP_LIMIT + u32::from(port);
         let selected = match peer {

@@ -9,7 +9,8 @@ use std::net::SocketAddr;
 use std::time::Duration;
 
 use futures::future::join_all;
-use netlink_packet_netfilter::conntrack::Protocol;
+use gm_core::ip::protocol;
+use gm_firewall::conntrack::ConntrackEntry;
 use runtime::{clock, log_event};
 use tokio::time::sleep;
 
@@ -17,7 +18,7 @@ use super::Feed;
 use super::stuck_attempts::{
     abort_attempts_to_unreachable_hosts, abort_exhausted_attempts, keep_if_accepting,
 };
-use crate::kernel::netfilter::conntrack::{self, ConntrackEntry};
+use crate::kernel::netfilter::conntrack::{self};
 use crate::{messages, run_blocking};
 
 const POLL_INTERVAL: Duration = Duration::from_millis(250);
@@ -28,7 +29,8 @@ const RECHECK_INTERVAL: Duration = Duration::from_secs(5);
 impl Feed {
     /// Redirects or aborts the connection attempts that cannot succeed. Never returns.
     pub(crate) async fn watch_connection_attempts(self) {
-        let (mut retransmissions, mut has_attempts) = (count_syn_retransmissions(), false);
+        let mut retransmissions = count_syn_retransmissions();
+        let mut has_attempts = false;
         loop {
             sleep(RECHECK_INTERVAL).await;
             let count = count_syn_retransmissions();
@@ -36,8 +38,8 @@ impl Feed {
                 let feed = self.clone();
                 has_attempts =
                     run_blocking(move || feed.forget_attempts_to_removed_endpoints()).await;
-                let (exhausted, unreachable) =
-                    (abort_exhausted_attempts().await, abort_attempts_to_unreachable_hosts().await);
+                let exhausted = abort_exhausted_attempts().await;
+                let unreachable = abort_attempts_to_unreachable_hosts().await;
                 match exhausted.and(unreachable) {
                     Ok(has_encrypted_attempts) => has_attempts |= has_encrypted_attempts,
                     Err(error) => tracing::debug!(%error, "cannot abort connection attempts"),
@@ -86,7 +88,7 @@ impl Feed {
             let before = run_blocking(list_unanswered_attempts).await;
             sleep(POLL_INTERVAL).await;
             let unanswered = &before & &run_blocking(list_unanswered_attempts).await;
-            let silent = BTreeSet::from_iter(unanswered.iter().map(|(_, endpoint)| *endpoint));
+            let silent: BTreeSet<_> = unanswered.iter().map(|(_, endpoint)| *endpoint).collect();
             if silent.is_empty() {
                 continue;
             }
@@ -126,8 +128,9 @@ impl Feed {
 
 /// Returns the client's port and the endpoint of an unanswered connection attempt to a Service.
 fn unanswered_attempt(entry: &ConntrackEntry) -> Option<(u16, SocketAddr)> {
-    let (original, reply) = (&entry.original, &entry.reply);
-    let is_unanswered = original.protocol == Some(Protocol::Tcp)
+    let original = &entry.original;
+    let reply = &entry.reply;
+    let is_unanswered = original.protocol == Some(protocol::TCP)
         && !entry.has_seen_reply
         && reply.source != original.destination;
     let endpoint = SocketAddr::new(reply.source?, reply.source_port?);

@@ -9,16 +9,17 @@ use std::time::Duration;
 
 use futures::future::join_all;
 use gikev2::exchange::datagram::NAT_TRAVERSAL_PORT;
-use netlink_packet_netfilter::conntrack::Protocol;
+use gm_core::ip::protocol;
+use gm_firewall::conntrack::ConntrackEntry;
+use gm_firewall::layout::{ENCRYPTED_FLOW, Mark};
 use nix::sys::socket::{setsockopt, sockopt};
 use socket2::{Domain, Socket, Type};
 use tokio::io::Interest;
 use tokio::net::{TcpStream, UdpSocket};
 use tokio::time::timeout;
 
-use crate::kernel::netfilter::conntrack::{self, ConntrackEntry};
+use crate::kernel::netfilter::conntrack::{self};
 use crate::kernel::netfilter::conntrack_table::{SocketPair, socket_pair};
-use crate::kernel::netfilter::layout::{ENCRYPTED_FLOW, Mark};
 use crate::kernel::open_connections::{abort_attempts, list_exhausted_attempts};
 use crate::run_blocking;
 
@@ -37,9 +38,9 @@ pub(super) async fn abort_exhausted_attempts() -> io::Result<()> {
     }
     let mut attempts = run_blocking(list_encrypted_attempts).await?;
     attempts.retain(|attempt, _| exhausted.contains(attempt));
-    let servers = BTreeSet::from_iter(attempts.values().copied()).into_iter();
+    let servers = attempts.values().copied().collect::<BTreeSet<_>>().into_iter();
     let probes = servers.take(MAX_PROBED_HOSTS).map(keep_if_accepting);
-    let working = BTreeSet::from_iter(join_all(probes).await.into_iter().flatten());
+    let working: BTreeSet<_> = join_all(probes).await.into_iter().flatten().collect();
     run_blocking(move || {
         abort_attempts(|it| attempts.get(&it).is_some_and(|it| working.contains(it)))
     })
@@ -52,9 +53,9 @@ pub(super) async fn abort_exhausted_attempts() -> io::Result<()> {
 /// sidecar may not read ICMP, so this sends a datagram and waits for the error about that.
 pub(super) async fn abort_attempts_to_unreachable_hosts() -> io::Result<bool> {
     let attempts = run_blocking(list_encrypted_attempts).await?;
-    let hosts = BTreeSet::from_iter(attempts.values().map(SocketAddr::ip)).into_iter();
+    let hosts = attempts.values().map(SocketAddr::ip).collect::<BTreeSet<_>>().into_iter();
     let probes = hosts.take(MAX_PROBED_HOSTS).map(keep_if_unreachable);
-    let unreachable = BTreeSet::from_iter(join_all(probes).await.into_iter().flatten());
+    let unreachable: BTreeSet<_> = join_all(probes).await.into_iter().flatten().collect();
     if !unreachable.is_empty() {
         // An attempt may have moved to another endpoint in the meantime.
         let attempts = run_blocking(list_encrypted_attempts).await?;
@@ -69,7 +70,7 @@ pub(super) async fn abort_attempts_to_unreachable_hosts() -> io::Result<bool> {
 /// Returns the socket addresses of each attempt, with its destination after NAT.
 fn list_encrypted_attempts() -> io::Result<BTreeMap<SocketPair, SocketAddr>> {
     let parse = |entry: &ConntrackEntry| {
-        let is_attempt = entry.original.protocol == Some(Protocol::Tcp) && !entry.has_seen_reply;
+        let is_attempt = entry.original.protocol == Some(protocol::TCP) && !entry.has_seen_reply;
         let attempt = (socket_pair(&entry.original)?, socket_pair(&entry.reply)?.source);
         (is_attempt && entry.mark & ENCRYPTED_FLOW != 0).then_some(attempt)
     };

@@ -2,6 +2,7 @@
 
 mod attempts;
 mod containers;
+mod network_policies;
 mod pair_keys;
 mod services;
 
@@ -13,10 +14,10 @@ use crds::feed::MigrationStep::{InboundOnly, InboundOptional};
 use crds::feed::{ExposureReason, FORMER_MEMBER_TIMEOUT, Flow, FlowDirection};
 use crds::services::ServiceProtocol::{Tcp, Udp};
 use gm_core::member::traffic_plan::RuleOrigin;
+use gm_firewall::layout::TableId;
 use test_support::wait_until;
 
 use super::*;
-use crate::kernel::netfilter::layout::TableId;
 use crate::kernel::netfilter::{conntrack, has_table};
 use crate::kernel::open_connections::udp_flows::has_untranslated;
 use crate::test_support::rules::{GROUP, between_members, protect};
@@ -50,7 +51,8 @@ fn an_encrypted_flow_outlasts_the_block_of_a_former_member() {
     for (peer, end_block) in ends.into_iter().flat_map(|it| [(PEER, it), ("fd01::1", it)]) {
         in_new_netns(move || {
             let mut pod = TestPod::start(&[peer]);
-            let (old, new) = (socket(), socket());
+            let old = socket();
+            let new = socket();
             assert_eq!(pod.send(&old, peer), Encrypted);
             pod.change(remove_peers);
             assert_eq!([&old, &new].map(|it| pod.send(it, peer)), [Encrypted; 2]);
@@ -78,7 +80,8 @@ fn a_new_process_blocks_members_that_left_before_it_started() {
 fn a_migration_step_of_either_pod_releases_an_idle_flow() {
     for migrating in [PEER, OWN] {
         in_new_netns(move || {
-            let (mut pod, flow) = (TestPod::start(&[PEER]), socket());
+            let mut pod = TestPod::start(&[PEER]);
+            let flow = socket();
             pod.change(|it| it.steps = [(address(migrating), InboundOptional)].into());
             assert_eq!(pod.send(&flow, PEER), Encrypted);
             pod.change(|it| it.steps = [(address(migrating), InboundOnly)].into());
@@ -96,7 +99,8 @@ fn a_migration_step_of_either_pod_releases_an_idle_flow() {
 fn a_datagram_from_the_address_of_a_service_does_not_keep_a_flow_unencrypted() {
     for is_translated in [false, true] {
         in_new_netns(move || {
-            let (mut pod, flow) = (TestPod::start(&[PEER]), socket());
+            let mut pod = TestPod::start(&[PEER]);
+            let flow = socket();
             let translate = |pod: &mut TestPod| {
                 pod.set_service(Udp, Some(SERVICE), [(address(PEER), 53).into()])
             };
@@ -122,7 +126,8 @@ fn a_datagram_from_the_address_of_a_service_does_not_keep_a_flow_unencrypted() {
 #[ignore = "needs root"]
 fn a_plaintext_flow_follows_its_service_between_the_node_and_the_pod() {
     in_new_netns(|| {
-        let (mut pod, flow) = (TestPod::start(&[]), socket());
+        let mut pod = TestPod::start(&[]);
+        let flow = socket();
         let goes_to_node = |pod: &TestPod| {
             assert_eq!(pod.send(&flow, SERVICE), Plaintext);
             has_untranslated(&[(address(SERVICE), 53).into()].into()).expect("listed")
@@ -139,7 +144,8 @@ fn a_plaintext_flow_follows_its_service_between_the_node_and_the_pod() {
 #[ignore = "needs root"]
 fn an_encrypted_flow_outlasts_its_service() {
     in_new_netns(|| {
-        let (mut pod, flow) = (TestPod::start(&[PEER]), socket());
+        let mut pod = TestPod::start(&[PEER]);
+        let flow = socket();
         pod.set_service(Udp, Some(SERVICE), [(address(PEER), 53).into()]);
         assert_eq!(pod.send(&flow, SERVICE), Encrypted);
         pod.set_service(Udp, Some(SERVICE), []);
@@ -238,7 +244,8 @@ fn connections_to_former_members_are_reset_when_the_pod_stops_encrypting() {
     for leaves_earlier in [true, false] {
         in_new_netns(move || {
             let mut pod = TestPod::start(&[]);
-            let (dead, alive) = (connect(&pod, PEER), connect(&pod, SERVICE));
+            let dead = connect(&pod, PEER);
+            let alive = connect(&pod, SERVICE);
             pod.change(|it| _ = it.members.insert(address(PEER)));
             (&dead.0).write_all(b"secret").expect("queued");
             if leaves_earlier {
@@ -273,7 +280,8 @@ fn an_unencrypted_connection_to_an_address_that_the_feed_blocks_sends_no_more_pl
 #[ignore = "needs root"]
 fn roster_is_installed_only_while_a_rule_needs_it() {
     in_new_netns(|| {
-        let (pod, mut plan) = (TestPod::start(&[PEER]), between_members());
+        let pod = TestPod::start(&[PEER]);
+        let mut plan = between_members();
         pod.health.check_readiness().expect_err("the pod is not admitted yet");
         let feed = pod.feed.clone();
         std::thread::spawn(|| runtime().block_on(feed.run_timers()));
@@ -294,7 +302,8 @@ fn roster_is_installed_only_while_a_rule_needs_it() {
 #[ignore = "needs root"]
 fn reports_plaintext_flows_and_outsider_overflow_keeps_member_flows() {
     in_new_netns(|| {
-        let (mut pod, member) = (TestPod::start(&["10.1.0.1"]), address("10.1.0.1"));
+        let mut pod = TestPod::start(&["10.1.0.1"]);
+        let member = address("10.1.0.1");
         pod.change(|it| it.steps = [(member, InboundOnly)].into());
         let client = UdpSocket::bind("0.0.0.0:0").expect("a client");
         let send = |to: IpAddr, ports: std::ops::Range<u16>| {

@@ -3,17 +3,17 @@
 use std::collections::BTreeSet;
 use std::time::{Duration, Instant};
 
-use crds::feed::{CountedFlow, FlowDirection, MigrationStep, TrafficCounts, Treatment};
+use crds::feed::{CountedFlow, TrafficCounts, Treatment};
 use crds::member_config::FlowEntry;
 use crds::pod::KUBELET_PROBES_FLOW_PREFIX;
-use gm_core::feed::{CounterKind, FlowCounter, MemberFeed, TrafficMeter, find_bypass};
 use gm_core::recent_drops::DroppedPackets;
 use gm_core::spd::Selector;
+use gm_feed::{CounterKind, FlowCounter, MemberFeed, TrafficMeter, find_bypass};
+use gm_firewall::{NETWORK_POLICY_REASONS, Reason};
 use runtime::clock;
 
 use super::{Feed, Running, State};
 use crate::config::{Config, build_selectors};
-use crate::kernel::nftables::drops::{NETWORK_POLICY_REASONS, Reason};
 
 /// Time after a migration or an outage in which every reading is sent, to fill a new period.
 const HURRY_TIME: Duration = Duration::from_secs(15);
@@ -33,9 +33,10 @@ pub(super) struct Traffic {
 
 impl Feed {
     pub(crate) fn set_bypass(&self, config: &Config) {
-        let bypass = Vec::from_iter(config.groups.iter().flat_map(|group| group.bypass.clone()));
+        let bypass: Vec<_> = config.groups.iter().flat_map(|group| group.bypass.clone()).collect();
         let (probes, others): (Vec<_>, Vec<_>) = bypass.iter().cloned().partition(is_kubelet_entry);
-        let (mut probes, others) = (build_selectors(&probes), build_selectors(&others));
+        let mut probes = build_selectors(&probes);
+        let others = build_selectors(&others);
         probes.retain(|selector| !others.contains(selector));
         self.lock_state().traffic.bypass = bypass;
         self.set_kubelet_probes(probes);
@@ -51,7 +52,7 @@ impl Feed {
             .await;
         let State { traffic, feed, .. } = &mut *self.lock_state();
         traffic.is_fresh = false;
-        (traffic.meter).poll_messages(feed.configuration_stream(), clock::now())
+        traffic.meter.poll_messages(feed.configuration_stream(), clock::now())
     }
 
     /// Reads the counters once more, and waits until a stream has carried them.
@@ -67,7 +68,7 @@ impl Feed {
             self.block(&self.take_turn().await, read).await;
             self.wait_for_state(|state| state.traffic.has_sent_last).await;
         };
-        if (tokio::time::timeout(LAST_COUNTS_TIMEOUT, send).await).is_err() {
+        if tokio::time::timeout(LAST_COUNTS_TIMEOUT, send).await.is_err() {
             tracing::warn!("cannot send the last traffic counts to the operator");
         }
     }
@@ -110,9 +111,8 @@ impl State {
     fn remove_probes_that_hide_outsiders(&self, counters: &mut Vec<FlowCounter>) {
         let key = |flow: &CountedFlow| (flow.direction, flow.peer, flow.protocol, flow.port);
         let flows = counters.iter().map(|counter| &counter.flow);
-        let outsiders = BTreeSet::from_iter(
-            flows.filter(|flow| flow.treatment == Treatment::Outsider).map(key),
-        );
+        let outsiders: BTreeSet<_> =
+            flows.filter(|flow| flow.treatment == Treatment::Outsider).map(key).collect();
         let (probes, others): (Vec<_>, Vec<_>) =
             self.traffic.bypass.iter().cloned().partition(is_kubelet_entry);
         counters.retain(|FlowCounter { flow, .. }| {
@@ -128,28 +128,12 @@ impl State {
             flow.bypass = find_bypass(&self.traffic.bypass, flow).map(str::to_owned);
         }
         flow.pair_keys = flow.treatment == Treatment::Encrypted && running.has_pair_keys(flow);
-        flow.treatment = match (flow.treatment, flow.peer) {
-            (Treatment::Outsider, _)
-                if self.rules.denies_outsiders && flow.direction == FlowDirection::Inbound =>
-            {
-                Treatment::OutsiderRefused
-            }
-            // These are responses to requests that were encrypted, or not recorded.
-            (Treatment::Unclassified, _) if flow.bypass.is_some() => Treatment::Exception,
-            (Treatment::Unclassified, Some(peer)) => match self.feed.step_with(peer) {
-                None => Treatment::Outsider,
-                Some(step) if step < MigrationStep::Bidirectional => Treatment::Migrating,
-                Some(_) => Treatment::NoRule,
-            },
-            (treatment, _) => treatment,
-        };
-        flow.peer_is_member = flow.treatment == Treatment::Exception
-            && (flow.peer).is_some_and(|peer| self.feed.step_with(peer).is_some());
+        self.feed.classify(flow, self.rules.denies_outsiders);
     }
 }
 
 fn is_kubelet_entry(entry: &FlowEntry) -> bool {
-    (entry.name.as_ref()).is_some_and(|name| name.starts_with(KUBELET_PROBES_FLOW_PREFIX))
+    entry.name.as_ref().is_some_and(|name| name.starts_with(KUBELET_PROBES_FLOW_PREFIX))
 }
 
 fn count_drop(dropped: &DroppedPackets, now: Instant) -> Option<FlowCounter> {

@@ -9,13 +9,13 @@ use clap::Args;
 use crds::host::{JOIN, JoinRequest, JoinResponse, JoinToken};
 use crds::member_config::{IkeConfig, check_interface};
 use crds::pod::{ENDPOINT_FILE, SERVER_NAME_FILE, TOKEN_FILE, TRUST_FILE};
+use gm_firewall::layout::Mark;
 
 use super::{
     DIRECTORY, FORMAT, HostError, RECORD_FILE, Record, describe_running_member, remove_directory,
     service, stop_member,
 };
 use crate::control::client;
-use crate::kernel::netfilter::layout::Mark;
 use crate::kernel::network::check_interfaces;
 use crate::pod::host_mode::{JOINING_FILE, resolve_interfaces};
 use crate::pod::operator::{OperatorClient, OperatorError};
@@ -29,9 +29,10 @@ const ATTEMPTS: usize = 2;
 /// The error quotes nothing, because the text has a secret.
 pub fn parse_token(text: &str) -> Result<JoinToken, HostError> {
     serde_json::from_str(text).map_err(|error| {
-        let problem = match text.trim().is_empty() {
-            true => "is empty".to_owned(),
-            false => format!("is invalid at line {}, column {}", error.line(), error.column()),
+        let problem = if text.trim().is_empty() {
+            "is empty".to_owned()
+        } else {
+            format!("is invalid at line {}, column {}", error.line(), error.column())
         };
         HostError::Refused(format!(
             "the join token {problem}; pass the output of `kubectl getvpn member add`"
@@ -100,7 +101,8 @@ async fn check_host(token: &JoinToken) -> Result<Vec<String>, HostError> {
     let mut detected = Vec::new();
     for entry in nix::ifaddrs::getifaddrs().map_err(|it| refuse(&it))? {
         let address = entry.address.and_then(|it| {
-            (it.as_sockaddr_in().map(|it| IpAddr::from(it.ip())))
+            it.as_sockaddr_in()
+                .map(|it| IpAddr::from(it.ip()))
                 .or(it.as_sockaddr_in6().map(|it| it.ip().into()))
         });
         // An IPv4 address can have a label such as `eth0:1`.
@@ -110,7 +112,7 @@ async fn check_host(token: &JoinToken) -> Result<Vec<String>, HostError> {
         }
     }
     if detected.is_empty() {
-        let listed = Vec::from_iter(token.addresses.iter().map(ToString::to_string)).join(", ");
+        let listed = token.addresses.iter().map(ToString::to_string).collect::<Vec<_>>().join(", ");
         return Err(refuse(&format!(
             "the token is for the host with the address {listed}, which no interface has; members must reach a host without NAT"
         )));
@@ -154,7 +156,7 @@ fn stage(
     }
     write(
         ENDPOINT_FILE,
-        &Vec::from_iter(token.operator.iter().map(ToString::to_string)).join("\n"),
+        &token.operator.iter().map(ToString::to_string).collect::<Vec<_>>().join("\n"),
     )?;
     write(SERVER_NAME_FILE, &token.server_name)?;
     write(TRUST_FILE, &token.ca_bundle)?;
@@ -187,7 +189,8 @@ async fn wait_until_ready(
     request: &JoinRequest,
     timeout: Duration,
 ) -> Result<String, HostError> {
-    let (operator, deadline) = (build_client(directory), Instant::now() + timeout);
+    let operator = build_client(directory);
+    let deadline = Instant::now() + timeout;
     let is_member_ready = || {
         super::control_socket().is_some_and(|it| client::fetch_status(&it).is_ok_and(|it| it.ready))
     };

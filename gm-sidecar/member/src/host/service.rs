@@ -72,7 +72,9 @@ pub(super) fn uninstall() -> Result<(), HostError> {
     systemctl(&["disable", "--now", UNIT])?;
     super::remove_directory(&unit_path(&format!("{UNIT}.wants")))?;
     let paths = UNITS.map(|(name, _)| unit_path(name));
-    (paths.iter().filter(|path| path.exists()))
+    paths
+        .iter()
+        .filter(|path| path.exists())
         .try_for_each(|path| fs::remove_file(path).map_err(HostError::with_path(path)))
 }
 

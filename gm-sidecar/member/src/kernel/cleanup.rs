@@ -2,11 +2,12 @@
 //! member protected is then sent unencrypted.
 
 use super::KernelError;
-use crate::kernel::netfilter::layout::{FIREWALL_CHECK_TABLE, TableFamily, TableId, TableName};
 use crate::kernel::netfilter::nft::{FirewallError, remove_table};
 use crate::kernel::network;
 use crate::kernel::open_connections;
 use crds::member_config::NetworkConfig;
+use gm_firewall::layout::{FIREWALL_CHECK_TABLE, TableId};
+use gm_firewall::nft::{TableFamily, TableName};
 
 /// Requires a tokio runtime.
 pub async fn remove_kernel_state(

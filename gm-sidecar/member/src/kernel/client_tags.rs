@@ -5,18 +5,21 @@
 //! no tag, and so pass whether or not this table exists. It stays while the agent is down.
 
 use std::collections::BTreeSet;
-use std::fmt::Write as _;
 use std::io;
 use std::net::IpAddr;
 use std::sync::Arc;
 
-use gm_core::ip::Family;
+use gm_firewall::layout::{NODE_CLIENTS_TABLE, NOT_KUBELET};
+use gm_firewall::nft::fields::{ACK, LOCAL, SKUID, SYN, TCP_FLAGS, TCP_URGPTR, daddr, set};
+use gm_firewall::nft::{
+    End, Expr, FAMILIES, Hook, ListedElement, Set, SetElementBatch, Statement, Table, TableName,
+    Value, goto,
+};
+use gm_firewall::rule;
 
-use crate::kernel::netfilter::layout::{Hook, NODE_CLIENTS_TABLE, NOT_KUBELET, TableName};
+use crate::kernel::netfilter::has_table;
 use crate::kernel::netfilter::nft::{remove_table, replace_table};
-use crate::kernel::netfilter::set_elements::{SetElementBatch, SetElementClient};
-use crate::kernel::netfilter::{has_table, messages::ListedElement};
-use crate::kernel::nftables::family_keywords;
+use crate::kernel::netfilter::set_elements::SetElementClient;
 
 pub fn write(pods: &Arc<BTreeSet<IpAddr>>) -> io::Result<()> {
     let table = TableName::inet(NODE_CLIENTS_TABLE);
@@ -24,9 +27,10 @@ pub fn write(pods: &Arc<BTreeSet<IpAddr>>) -> io::Result<()> {
         return remove_table(&table).map_err(io::Error::other);
     }
     if !has_table(&table) {
-        replace_table(&table, &render()).map_err(io::Error::other)?;
+        replace_table(&table, &build_table()).map_err(io::Error::other)?;
     }
-    let (mut client, mut listed) = (SetElementClient::default(), BTreeSet::new());
+    let mut client = SetElementClient::default();
+    let mut listed = BTreeSet::new();
     for set in ["pods_ipv4", "pods_ipv6"] {
         let elements = client.list_elements(&table, set.to_owned())?;
         listed.extend(elements.iter().filter_map(ListedElement::address));
@@ -36,19 +40,24 @@ pub fn write(pods: &Arc<BTreeSet<IpAddr>>) -> io::Result<()> {
     client.commit(&[(&table, &batch)])
 }
 
-fn render() -> String {
-    let (mut sets, mut rules) = (String::new(), String::new());
-    for (ip, version) in [Family::V4, Family::V6].map(family_keywords) {
-        let _ = writeln!(sets, "set pods_{version} {{ type {version}_addr; }}");
-        let _ =
-            writeln!(rules, "tcp flags & (syn | ack) == syn {ip} daddr @pods_{version} goto tag");
-    }
-    // `skuid` matches no forwarded packet.
-    format!(
-        "{sets}chain tag {{\nmeta skuid 0 accept\nfib saddr type local tcp urgptr set {NOT_KUBELET:#x}\n}}\n\
-         chain to_pods {{ {}\n{rules}}}\n",
-        Hook::TAG_CLIENTS_ON_NODE
-    )
+fn build_table() -> Table {
+    let mut table = Table::default();
+    table.sets.extend(FAMILIES.map(|family| Set::of_addresses("pods", family, &[])));
+    let tag = [
+        // `skuid` matches no forwarded packet.
+        rule![SKUID.is(0_u8), Statement::Accept],
+        rule![
+            Expr::AddressType(End::Source).is(LOCAL),
+            TCP_URGPTR.set(Value::hex(NOT_KUBELET.into()))
+        ],
+    ];
+    table.add_chain("tag", tag);
+    let select = FAMILIES.map(|family| {
+        let is_first_segment = TCP_FLAGS.and([SYN, ACK]).is(SYN);
+        rule![is_first_segment, daddr(family).is(set("pods", family)), goto("tag")]
+    });
+    table.add_base_chain("to_pods", Hook::TAG_CLIENTS_ON_NODE, select);
+    table
 }
 
 #[cfg(test)]
@@ -56,6 +65,7 @@ mod tests {
     use std::net::{TcpListener, TcpStream};
     use std::time::Duration;
 
+    use gm_core::ip::Family;
     use gm_core::member::traffic_plan::{FlowAction, KernelPolicyEntry, RuleOrigin};
     use gm_core::spd::{AddressRange, Selector};
 

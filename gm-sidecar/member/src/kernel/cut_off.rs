@@ -4,18 +4,20 @@
 //! and would make healthy pods unready.
 
 use std::collections::BTreeMap;
-use std::fmt::Write as _;
 use std::net::IpAddr;
 
-use gm_core::feed::Peer;
+use gm_feed::Peer;
+use gm_firewall::layout::{FIREWALL_CHECK_TABLE, TABLE_PREFIX};
+use gm_firewall::nft::fields::{IIFNAME, UDP_DPORT};
+use gm_firewall::nft::{Hook, Rule, Table, TableName, count};
+use gm_firewall::rules::ESP_PORT;
+use gm_firewall::{Firewall, Ruleset, rule};
 use netlink_sys::Socket;
 
 use crate::kernel::netfilter::has_legacy_table;
-use crate::kernel::netfilter::layout::{FIREWALL_CHECK_TABLE, Hook, TABLE_PREFIX, TableName};
 use crate::kernel::netfilter::messages::{list_chains, list_tables, read_packet_counts};
 use crate::kernel::netfilter::nft::{FirewallError, replace_table, run_nft_list};
 use crate::kernel::network::RoutingManager;
-use crate::kernel::nftables::{Firewall, Ruleset};
 
 /// Number of checks in which packets are dropped, with none passing, before the pod is cut off.
 const MIN_FAILED_CHECKS: u32 = 2;
@@ -66,16 +68,17 @@ enum Stage {
 impl Stage {
     const ALL: [Self; 3] = [Self::EspOut, Self::EspIn, Self::DecryptedIn];
 
-    /// Returns the `nft` match for the stage's packets, and the hooks at its start and end.
-    fn definition(self, firewall: &Firewall) -> (String, [Hook; 2]) {
-        let device = &firewall.device;
+    /// Returns the conditions for the stage's packets, and the hooks at its start and end.
+    fn definition(self, firewall: &Firewall) -> (Rule, [Hook; 2]) {
+        let device = firewall.device.as_str();
+        let is_esp = UDP_DPORT.is(ESP_PORT);
         let inbound = [Hook::FIRST_IN, Hook::LAST_IN];
         match self {
             Self::EspOut => {
-                (format!("{} udp dport 4500", firewall.mark), [Hook::FIRST_OUT, Hook::LAST_OUT])
+                (rule![firewall.mark.matches(), is_esp], [Hook::FIRST_OUT, Hook::LAST_OUT])
             }
-            Self::EspIn => (format!("iifname != \"{device}\" udp dport 4500"), inbound),
-            Self::DecryptedIn => (format!("iifname \"{device}\""), inbound),
+            Self::EspIn => (rule![IIFNAME.is_not(device), is_esp], inbound),
+            Self::DecryptedIn => (rule![IIFNAME.is(device)], inbound),
         }
     }
 
@@ -130,7 +133,7 @@ impl FirewallCheck {
             read_packet_counts(socket, FIREWALL_CHECK_TABLE).map_err(FirewallError::Netlink)?;
         if counts.is_empty() {
             *self = Self::default();
-            replace_table(&TableName::inet(FIREWALL_CHECK_TABLE), &render(firewall))?;
+            replace_table(&TableName::inet(FIREWALL_CHECK_TABLE), &build_table(firewall))?;
             return Ok(None);
         }
         for stage in Stage::ALL {
@@ -203,18 +206,16 @@ fn list_foreign_rules(socket: &Socket) -> Result<String, FirewallError> {
     Ok(rules)
 }
 
-fn render(firewall: &Firewall) -> String {
-    let mut text = String::new();
+fn build_table(firewall: &Firewall) -> Table {
+    let mut table = Table::default();
     for stage in Stage::ALL {
         let (packets, hooks) = stage.definition(firewall);
         for (name, hook) in stage.counter_names().into_iter().zip(hooks) {
-            let _ = writeln!(
-                text,
-                "counter {name} {{ }}\nchain {name} {{ {hook}\n{packets} counter name {name}\n}}"
-            );
+            table.add_base_chain(&name, hook, [rule![packets.clone(), count(&name)]]);
+            table.counters.insert(name);
         }
     }
-    text
+    table
 }
 
 #[cfg(test)]

@@ -6,13 +6,13 @@
 use std::collections::BTreeSet;
 use std::io;
 
+use gm_firewall::layout::TableId;
 use netlink_packet_core::NetlinkPayload;
 use netlink_sys::{
     AsyncSocket, AsyncSocketExt, SocketAddr, TokioSocket, protocols::NETLINK_NETFILTER,
 };
 use nix::sys::socket::{setsockopt, sockopt};
 
-use crate::kernel::netfilter::layout::TableId;
 use crate::kernel::netfilter::messages::Message;
 use crate::kernel::netlink;
 
@@ -66,6 +66,15 @@ impl RulesetWatcher {
             let first = self.socket.recv_from_full().await;
             let events = self.read(Some(first));
             self.record(events, None);
+        }
+    }
+
+    pub(super) fn set_listening(&mut self, listens: bool) -> io::Result<()> {
+        let socket = self.socket.socket_mut();
+        if listens {
+            socket.add_membership(NFNLGRP_NFTABLES)
+        } else {
+            socket.drop_membership(NFNLGRP_NFTABLES)
         }
     }
 
@@ -140,8 +149,8 @@ mod tests {
             let _context = runtime.enter();
             let mut watcher = RulesetWatcher::subscribe("m-1").expect("a socket");
             let mut changes_after = |foreign: &str| {
-                let own = apply_nft_script("table inet getvpn_m-1 { chain c { drop; }; }");
-                apply_nft_script(foreign).expect("nft");
+                let own = apply_nft_script(&"table inet getvpn_m-1 { chain c { drop; }; }".into());
+                apply_nft_script(&foreign.into()).expect("nft");
                 watcher.skip_own_events(own.ok(), || false);
                 let changes = std::mem::take(&mut watcher.changes);
                 (Vec::from_iter(changes.tables), changes.other_chains)

@@ -5,20 +5,24 @@
 //! connection only once, so a no-op SNAT keeps the network plugin's rules from applying.
 
 use std::collections::BTreeSet;
-use std::fmt::Write as _;
 use std::io;
 use std::net::IpAddr;
 use std::sync::Arc;
 
 use crds::feed::FeedState;
 use gm_core::ip::Family;
+use gm_firewall::layout::HOST_EXEMPTION_TABLE_PREFIX;
+use gm_firewall::nft::fields::{UDP_DPORT, daddr, saddr, set};
+use gm_firewall::nft::{
+    FAMILIES, Hook, Set, SetElementBatch, Table, TableName, family_keywords, raw,
+};
+use gm_firewall::rule;
+use gm_firewall::rules::ESP_PORT;
 use ipnet::IpNet;
 
-use crate::kernel::netfilter::layout::{HOST_EXEMPTION_TABLE_PREFIX, Hook, TableName};
 use crate::kernel::netfilter::nft::{remove_table, replace_table, run_nft_list};
-use crate::kernel::netfilter::set_elements::{SetElementBatch, SetElementClient};
+use crate::kernel::netfilter::set_elements::SetElementClient;
 use crate::kernel::netfilter::{conntrack, has_table};
-use crate::kernel::nftables::family_keywords;
 
 /// The node's table for one group.
 pub struct HostExemption {
@@ -49,7 +53,7 @@ impl HostExemption {
 
     fn write(&mut self, state: &FeedState) -> io::Result<()> {
         let linked = state.links.values().flat_map(|link| &link.scope.remote);
-        let hosts = Vec::from_iter(state.hosts.keys().chain(linked).copied());
+        let hosts: Vec<_> = state.hosts.keys().chain(linked).copied().collect();
         let members =
             if hosts.is_empty() { Arc::default() } else { Arc::new(state.members.clone()) };
         match self.installed.take().filter(|(old, _)| *old == hosts) {
@@ -63,7 +67,7 @@ impl HostExemption {
                 }
             }
             _ => {
-                replace_table(&self.table, &self.render(&hosts, &members))
+                replace_table(&self.table, &self.build_table(&hosts, &members))
                     .map_err(io::Error::other)?;
                 let is_host = |address| hosts.iter().any(|it| it.contains(&address));
                 conntrack::delete_matching(|it| {
@@ -75,32 +79,37 @@ impl HostExemption {
         Ok(())
     }
 
-    fn render(&self, hosts: &[IpNet], members: &BTreeSet<IpAddr>) -> String {
-        let (mut sets, mut rules) = (String::new(), String::new());
-        for family in [Family::V4, Family::V6] {
-            let (ip, version) = family_keywords(family);
-            let matches = |address| Family::from_address(address) == family;
-            let hosts = Vec::from_iter(
-                hosts.iter().filter(|it| matches(it.addr())).map(ToString::to_string),
-            );
-            let members =
-                Vec::from_iter(members.iter().filter(|it| matches(**it)).map(ToString::to_string));
-            for (name, flags, elements) in
-                [("hosts", "flags interval; auto-merge;", hosts), ("members", "", members)]
-            {
-                let _ = write!(sets, "set {name}_{version} {{ type {version}_addr; {flags}");
-                if !elements.is_empty() {
-                    let _ = write!(sets, " elements = {{ {} }}", elements.join(", "));
-                }
-                sets.push_str("\n}\n");
-            }
+    fn build_table(&self, hosts: &[IpNet], members: &BTreeSet<IpAddr>) -> Table {
+        let mut table = Table::default();
+        let mut rules = Vec::new();
+        for family in FAMILIES {
+            let has_family = |address| Family::from_address(address) == family;
+            let hosts = hosts.iter().filter(|network| has_family(network.addr()));
+            let members = members.iter().filter(|address| has_family(**address));
+            table.sets.push(Set {
+                flags: Some("interval"),
+                options: Some("auto-merge;"),
+                elements: hosts.map(ToString::to_string).collect(),
+                ..Set::of_addresses("hosts", family, &[])
+            });
+            table.sets.push(Set {
+                elements: members.map(ToString::to_string).collect(),
+                ..Set::of_addresses("members", family, &[])
+            });
+            let (ip, _) = family_keywords(family);
             // A terminating pod still sends ESP after it has left the roster.
-            for source in [format!("{ip} saddr @members_{version}"), "udp dport 4500".to_owned()] {
-                let _ =
-                    writeln!(rules, "{ip} daddr @hosts_{version} {source} snat {ip} to {ip} saddr");
+            for is_from_member in [saddr(family).is(set("members", family)), UDP_DPORT.is(ESP_PORT)]
+            {
+                let keep_source = raw(format!("snat {ip} to {ip} saddr"));
+                rules.push(rule![
+                    daddr(family).is(set("hosts", family)),
+                    is_from_member,
+                    keep_source
+                ]);
             }
         }
-        format!("{sets}chain {} {{ {}\n{rules}}}\n", self.chain, Hook::SNAT_EXEMPTION_ON_NODE)
+        table.add_base_chain(&self.chain, Hook::SNAT_EXEMPTION_ON_NODE, rules);
+        table
     }
 }
 

@@ -2,13 +2,13 @@
 
 pub(crate) mod conntrack;
 pub mod conntrack_table;
-pub(crate) mod layout;
 pub mod messages;
 pub mod nft;
 pub(crate) mod set_elements;
 
 use std::io;
 
+use gm_firewall::nft::{TableFamily, TableName};
 use netlink_packet_core::NLM_F_ACK;
 use netlink_packet_netfilter::nftables::{NfTablesMessage, TableAttribute, TableMessage};
 use netlink_packet_netfilter::{
@@ -18,14 +18,11 @@ use netlink_sys::Socket;
 use netlink_sys::protocols::NETLINK_NETFILTER;
 
 use crate::kernel::netlink;
-use layout::{TableFamily, TableName};
 
-impl From<TableFamily> for NetfilterProtoFamily {
-    fn from(family: TableFamily) -> Self {
-        match family {
-            TableFamily::Inet => Self::Inet,
-            TableFamily::Netdev => Self::NetDev,
-        }
+fn to_protocol_family(family: TableFamily) -> NetfilterProtoFamily {
+    match family {
+        TableFamily::Inet => NetfilterProtoFamily::Inet,
+        TableFamily::Netdev => NetfilterProtoFamily::NetDev,
     }
 }
 
@@ -49,7 +46,7 @@ pub(crate) fn has_table(table: &TableName) -> bool {
     let result = connect().and_then(|socket| {
         let attributes = vec![TableAttribute::Name(table.name.clone())];
         let request = NfTablesMessage::GetTable(TableMessage { attributes });
-        send(&socket, table.family.into(), request, NLM_F_ACK)?;
+        send(&socket, to_protocol_family(table.family), request, NLM_F_ACK)?;
         netlink::receive::<NetfilterMessage>(&socket, drop)
     });
     !result.is_err_and(|error| error.kind() == io::ErrorKind::NotFound)

@@ -31,8 +31,8 @@ use std::net::IpAddr;
 use gm_core::ip::Family;
 use gm_core::member::traffic_plan::TrafficPlan;
 use gm_core::sad::GsoLimit;
+use gm_firewall::Firewall;
 
-use crate::kernel::nftables::Firewall;
 use crds::member_config::NetworkConfig;
 use destination_tables::TableParity;
 use kernel::RtnetlinkClient;
@@ -88,7 +88,8 @@ pub async fn list_next_hops() -> Result<Vec<IpAddr>, NetworkError> {
 /// Returns the name of a routing daemon if the routes to all `addresses` come from one. Requires a
 /// tokio runtime.
 pub(crate) async fn find_routing_daemon(addresses: &[IpAddr], mark: u32) -> Option<&'static str> {
-    let (kernel, mut daemon) = (RtnetlinkClient::open().ok()?, None);
+    let kernel = RtnetlinkClient::open().ok()?;
+    let mut daemon = None;
     for address in addresses {
         daemon = Some(kernel.routing_daemon_for(*address, mark).await?);
     }

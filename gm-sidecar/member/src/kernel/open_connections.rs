@@ -14,19 +14,19 @@ mod tests;
 pub mod udp_flows;
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::fmt::Write as _;
 use std::io;
 use std::net::{IpAddr, SocketAddr};
 
-use gm_core::ip::Family;
+use gm_firewall::layout::{PAUSED_CONNECTIONS_TABLE, TableId};
+use gm_firewall::nft::{
+    FAMILIES, SetElementBatch, TableName, set_for_address, set_key, with_family,
+};
+use gm_firewall::rules::open_connections::build_pause_table;
 
-use crate::kernel::netfilter::conntrack_table::{ConntrackTable, SocketPair, TrackedFlow, set_key};
+use crate::kernel::netfilter::conntrack_table::{ConntrackTable, SocketPair, TrackedFlow};
 use crate::kernel::netfilter::has_table;
-use crate::kernel::netfilter::layout::{Hook, PAUSED_CONNECTIONS_TABLE, TableId, TableName};
 use crate::kernel::netfilter::nft::{FirewallError, remove_table, replace_table};
-use crate::kernel::netfilter::set_elements::{SetElementBatch, SetElementClient, set_for_address};
-use crate::kernel::nftables::drops::{self, Reason};
-use crate::kernel::nftables::{chained_dnat, family_keywords};
+use crate::kernel::netfilter::set_elements::SetElementClient;
 pub(crate) use keepalive::trigger_acks;
 pub(crate) use sockets::{TcpSockets, abort_attempts, list_exhausted_attempts};
 
@@ -50,7 +50,8 @@ pub(crate) fn start_connection_tracking<T>(enable: impl FnOnce() -> T) -> T {
 }
 
 fn track_open_connections(added: &mut BTreeSet<SocketPair>) -> io::Result<()> {
-    let (conntrack, sockets) = (ConntrackTable::tcp()?, TcpSockets::list()?);
+    let conntrack = ConntrackTable::tcp()?;
+    let sockets = TcpSockets::list()?;
     for outgoing in sockets.open {
         if conntrack.get(outgoing)?.is_none_or(|it| !it.has_seen_reply()) {
             let is_server = sockets.listening.contains(&outgoing.source.port());
@@ -71,7 +72,8 @@ fn track_open_connections(added: &mut BTreeSet<SocketPair>) -> io::Result<()> {
 
 /// Returns the addresses after NAT and the conntrack mark of each connection that can send data.
 pub(crate) fn list_on_wire() -> io::Result<BTreeMap<SocketPair, u32>> {
-    let (conntrack, sockets) = (ConntrackTable::tcp()?, TcpSockets::list()?);
+    let conntrack = ConntrackTable::tcp()?;
+    let sockets = TcpSockets::list()?;
     let describe = |socket| {
         let entry = conntrack.get(socket)?;
         Ok(entry.map_or((socket, 0), |it| (it.on_wire(socket), it.mark)))
@@ -89,7 +91,7 @@ pub(crate) fn stop_connection_tracking(member: &str) -> Result<(), FirewallError
         udp_flows::hand_back(|_| true)?;
         let open = TcpSockets::list()?.open;
         let has_nat = !select_tracked(open.into_iter(), TrackedFlow::has_nat)?.is_empty();
-        io::Result::Ok(has_nat || chained_dnat::has_flows(&name)?)
+        io::Result::Ok(has_nat || has_chained_flows(&name)?)
     };
     if has_table(&name) && !is_needed().unwrap_or(true) {
         remove_table(&name)?;
@@ -102,7 +104,8 @@ pub(crate) fn select_tracked(
     connections: impl Iterator<Item = SocketPair>,
     matches: fn(&TrackedFlow) -> bool,
 ) -> io::Result<Vec<SocketPair>> {
-    let (conntrack, mut found) = (ConntrackTable::tcp()?, Vec::new());
+    let conntrack = ConntrackTable::tcp()?;
+    let mut found = Vec::new();
     for connection in connections {
         if conntrack.get(connection)?.as_ref().is_some_and(matches) {
             found.push(connection);
@@ -127,7 +130,8 @@ pub fn take_over_node_nat(
     hosts: &BTreeSet<IpAddr>,
 ) -> io::Result<Vec<SocketPair>> {
     let pod = ConntrackTable::tcp()?;
-    let (mut movable, mut unknown) = (Vec::new(), Vec::new());
+    let mut movable = Vec::new();
+    let mut unknown = Vec::new();
     // Skip sockets that are not bound to one of the pod's addresses. A privileged pod can bind to
     // another host's address.
     for outgoing in
@@ -164,7 +168,7 @@ pub fn take_over_node_nat(
     }
     if !movable.is_empty() {
         let table = TableName::inet(PAUSED_CONNECTIONS_TABLE);
-        replace_table(&table, &render_connection_pause_rules()).map_err(io::Error::other)?;
+        replace_table(&table, &build_pause_table()).map_err(io::Error::other)?;
         let count = movable.len();
         let blocked = move_nat_entries(node, &pod, &table, movable);
         remove_table(&table).map_err(io::Error::other)?;
@@ -249,24 +253,15 @@ fn move_nat_entry(
     Ok(true)
 }
 
-/// Renders the nftables rules that pause connections while their NAT entries move into the pod.
-///
-/// Outbound packets of a paused connection are dropped. Inbound packets bypass the pod's conntrack,
-/// because the node has already applied NAT. Each pause has a timeout, so connections resume even
-/// if the node agent dies.
-pub(crate) fn render_connection_pause_rules() -> String {
-    let (mut text, output, input) =
-        (String::new(), Hook::BEFORE_CONNTRACK_OUT, Hook::BEFORE_CONNTRACK_IN);
-    let paused = Reason::ConnectionPaused.drop();
-    for (ip, version) in [Family::V4, Family::V6].map(family_keywords) {
-        let _ = writeln!(
-            text,
-            "set paused_{version} {{ type {version}_addr . inet_service . inet_service; timeout 10s; }}\n\
-             chain output_{version} {{ {output} \
-             {ip} daddr . tcp dport . tcp sport @paused_{version} {paused}; }}\n\
-             chain input_{version} {{ {input} \
-             {ip} saddr . tcp sport . tcp dport @paused_{version} notrack; }}"
-        );
+/// Returns whether a connection may still rely on the maps of a second DNAT in `table`.
+fn has_chained_flows(table: &TableName) -> io::Result<bool> {
+    let mut client = SetElementClient::default();
+    for family in FAMILIES {
+        match client.list_elements(table, with_family("endpoint", family)) {
+            Ok(elements) if !elements.is_empty() => return Ok(true),
+            Err(error) if error.kind() != io::ErrorKind::NotFound => return Err(error),
+            _ => {}
+        }
     }
-    drops::add_chains(&text)
+    Ok(false)
 }

@@ -7,12 +7,11 @@ mod tests;
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
-use crate::kernel::netfilter::layout::TableFamily;
-use crate::kernel::netfilter::layout::TableId::{
+use gm_firewall::layout::TableId::{
     self, Connections, Firewall, InterfaceFrames, Redirect, Roster, Services,
 };
-use crate::kernel::netfilter::set_elements::SetElementBatch;
-use crate::kernel::nftables::{Elements, Rules, Ruleset, sets_to_flush};
+use gm_firewall::nft::{Set, SetElementBatch, Table, TableFamily};
+use gm_firewall::{Elements, Rules, Ruleset};
 
 /// What the member knows about the kernel.
 #[derive(Clone, Debug, Default)]
@@ -21,6 +20,8 @@ pub(super) struct Installed {
     pub(super) tables: BTreeMap<TableId, TableState>,
     /// The rules that the routes were last built for, even if that failed.
     pub(super) routes: Option<Arc<Rules>>,
+    /// The firewall of a pod that has never run, until the first write.
+    pub(super) closed_firewall: Option<Table>,
 }
 
 #[derive(Clone, Debug, PartialEq)]
@@ -29,7 +30,7 @@ pub(super) enum TableState {
     Current(Ruleset),
     /// Probably intact: an earlier process wrote it, or events were lost.
     Unknown,
-    /// Changed or deleted by another program.
+    /// Changed or deleted by another program, or incomplete.
     Damaged,
     /// A `netdev` table that this kernel has never accepted. The member works without it.
     Unsupported,
@@ -63,19 +64,21 @@ pub(super) struct Change {
 pub(super) enum Action {
     /// Changes only elements.
     Keep,
-    /// Replaces the chains and empties the listed sets. Counters and the other sets of `body` stay.
+    /// Adds elements in as many transactions as is cheapest. No packet may pass meanwhile.
+    Fill,
+    /// Adds empty sets, and leaves the chains alone.
+    AddSets(Vec<Set>),
+    /// Replaces the chains and empties the listed sets. Counters and the other sets of `table` stay.
     Rewrite {
-        body: String,
+        table: Table,
         flush: Vec<String>,
     },
-    /// Replaces the chains and sets of `old_body`. The counters and the recorded drops stay.
+    /// Replaces the chains and sets of `old`. The counters and the recorded drops stay.
     Rebuild {
-        old_body: String,
-        body: String,
+        old: Table,
+        new: Table,
     },
-    Recreate {
-        body: String,
-    },
+    Recreate(Table),
     Remove,
 }
 
@@ -92,7 +95,7 @@ pub(super) trait Backend {
 /// for as long as packets are tagged for it.
 pub(super) fn plan(installed: &Installed, desired: &Rules) -> Vec<Step> {
     let (inet, netdev): (Vec<_>, Vec<_>) =
-        (TableId::ALL.into_iter()).partition(|it| it.family() == TableFamily::Inet);
+        TableId::ALL.into_iter().partition(|it| it.family() == TableFamily::Inet);
     let mut netdev = Some(Step::Tables(netdev));
     let mut steps = Vec::new();
     if desired.has(Redirect) {
@@ -134,6 +137,12 @@ impl Installed {
         desired: &Ruleset,
         backend: &mut impl Backend,
     ) -> BTreeMap<TableId, String> {
+        if let Some(closed) = self.closed_firewall.take()
+            && !desired.rules.plan.closed
+        {
+            // The plan repeats whatever has failed, and reports it.
+            let _ = self.open_new_pod(closed, desired, backend).await;
+        }
         let mut errors = BTreeMap::new();
         for step in plan(self, &desired.rules) {
             let Step::Tables(mut tables) = step else {
@@ -163,6 +172,51 @@ impl Installed {
         }
         self.routes = Some(Arc::clone(&desired.rules));
         errors
+    }
+
+    /// Builds everything behind the closed firewall, and replaces its rules last. No packet passes
+    /// meanwhile, so the sets can be filled after their tables. That spares `nft` the elements.
+    async fn open_new_pod(
+        &mut self,
+        mut closed: Table,
+        desired: &Ruleset,
+        backend: &mut impl Backend,
+    ) -> Result<(), String> {
+        let rules = &desired.rules;
+        let firewall = rules.build(Firewall);
+        let needed = || TableId::ALL.into_iter().filter(|table| rules.has(*table));
+        let without_elements = |table, action| Change {
+            table,
+            action,
+            elements: SetElementBatch::default(),
+            is_new: !self.tables.contains_key(&table),
+        };
+        let create = |table| match table {
+            Firewall => without_elements(table, Action::AddSets(firewall.sets.clone())),
+            _ => without_elements(table, Action::Recreate(rules.build(table))),
+        };
+        let tables: Vec<Change> = needed().map(create).collect();
+        closed.sets.retain(|set| !firewall.sets.contains(set));
+        let open = without_elements(Firewall, Action::Rebuild { old: closed, new: firewall });
+        backend.write_tables(&tables, desired)?;
+        self.tables.extend(needed().map(|table| (table, TableState::Damaged)));
+
+        let fill = |table| Change {
+            table,
+            action: Action::Fill,
+            elements: desired.diff_elements(table, &Elements::default()),
+            is_new: false,
+        };
+        let elements: Vec<Change> =
+            needed().map(fill).filter(|change| !change.elements.is_empty()).collect();
+        if !elements.is_empty() {
+            backend.write_tables(&elements, desired)?;
+        }
+        backend.write_routes(rules).await;
+        backend.write_tables(&[open], desired)?;
+        self.tables.extend(needed().map(|table| (table, TableState::Current(desired.clone()))));
+        self.routes = Some(Arc::clone(rules));
+        Ok(())
     }
 
     fn write(
@@ -197,32 +251,33 @@ impl Installed {
     /// Returns the smallest write for `table`, or with `recreate` one that assumes nothing about it.
     fn change(&self, table: TableId, desired: &Ruleset, recreate: bool) -> Option<Change> {
         let old = self.tables.get(&table);
-        let body = || desired.rules.render(table);
+        let build = || desired.rules.build(table);
         let all = || desired.diff_elements(table, &Elements::default());
-        let in_place = || sets_to_flush(table).filter(|_| !recreate);
-        let recreated = || (Action::Recreate { body: body() }, all());
+        let in_place = || desired.rules.sets_to_flush(table).filter(|_| !recreate);
+        let recreated = || (Action::Recreate(build()), all());
         let (action, elements) = match old {
             Some(TableState::Unsupported) => return None,
             _ if !self.needs(table, desired) => {
                 old.map(|_| (Action::Remove, SetElementBatch::default()))?
             }
             Some(TableState::Current(old)) => {
-                let keeps_rules = old.rules == desired.rules || old.rules.render(table) == body();
+                let keeps_rules = Arc::ptr_eq(&old.rules, &desired.rules)
+                    || !desired.rules.changes(table, &old.rules);
                 let elements = desired.diff_elements(table, &old.elements);
                 match keeps_rules {
                     true if elements.is_empty() => return None,
                     true if !recreate => (Action::Keep, elements),
                     _ if in_place().is_some() => {
-                        (Action::Rewrite { body: body(), flush: Vec::new() }, elements)
+                        (Action::Rewrite { table: build(), flush: Vec::new() }, elements)
                     }
                     _ if table == Firewall && !recreate => {
-                        (Action::Rebuild { old_body: old.rules.render(table), body: body() }, all())
+                        (Action::Rebuild { old: old.rules.build(table), new: build() }, all())
                     }
                     _ => recreated(),
                 }
             }
             Some(TableState::Unknown) => match in_place() {
-                Some(flush) => (Action::Rewrite { body: body(), flush }, all()),
+                Some(flush) => (Action::Rewrite { table: build(), flush }, all()),
                 None => recreated(),
             },
             Some(TableState::Damaged) | None => recreated(),

@@ -4,6 +4,10 @@ use std::collections::BTreeMap;
 use std::time::Duration;
 
 use crds::feed::MigrationStep::{Bidirectional, InboundOnly};
+use gm_firewall::Ruleset;
+use gm_firewall::layout::{TABLE_PREFIX, TableId};
+use gm_firewall::rules::masqueraded_connections;
+use gm_firewall::rules::redirect;
 use nix::time::{ClockId, clock_gettime};
 use runtime::health::Health;
 use runtime::log_event;
@@ -12,17 +16,15 @@ use tokio::time::{Instant, MissedTickBehavior};
 
 use super::cut_off::{self, CutOff, FirewallCheck};
 use super::events::RulesetWatcher;
+use super::paused_connections::PausedConnections;
 use super::plan::{Backend, Installed, TableState};
 use super::writer::Writer;
 use super::{Kernel, KernelError, ReconcilerOptions, Redirect, Request, conntrack};
 use crate::kernel::netfilter;
 use crate::kernel::netfilter::has_legacy_table;
-use crate::kernel::netfilter::layout::{TABLE_PREFIX, TableId};
 use crate::kernel::netfilter::messages::list_chains;
 use crate::kernel::netfilter::nft::{FirewallError, check_nft_script};
 use crate::kernel::network::{NetworkError, NetworkEvents, RoutingIdsInUse, RoutingManager};
-use crate::kernel::nftables::masqueraded_connections::{self, PausedConnections};
-use crate::kernel::nftables::{Ruleset, redirect};
 use crate::messages;
 
 /// Interval for reading the counters and retrying failed writes.
@@ -58,7 +60,9 @@ pub(super) async fn run(
     ticker.set_missed_tick_behavior(MissedTickBehavior::Delay);
     let mut migration_ticker = tokio::time::interval(MIGRATION_READ_INTERVAL);
     migration_ticker.set_missed_tick_behavior(MissedTickBehavior::Delay);
-    let (mut ticks, mut repairs, mut checks_network) = (0_u64, 0, true);
+    let mut ticks = 0_u64;
+    let mut repairs = 0;
+    let mut checks_network = true;
     let mut paused = PausedConnections::new(&member);
     let has_successor = loop {
         this.reconcile(std::mem::take(&mut checks_network)).await?;
@@ -128,20 +132,26 @@ impl Reconciler {
         if options.redirect != Redirect::Off
             && let Some(interface) = network.only_ethernet_interface().await
         {
-            match check_nft_script(&redirect::render_feature_check(&interface, &firewall.device)) {
+            let checked = if options.has_redirect_features {
+                Ok(())
+            } else {
+                check_nft_script(&redirect::build_feature_check(&interface, &firewall.device))
+            };
+            match checked {
                 Ok(()) => _ = kernel.update_rules(|it| it.firewall.redirect = Some(interface)),
                 Err(error) => log_event!(&messages::TUN_DEVICE_VISIBLE, %error),
             }
         }
         let existing =
             TableId::ALL.into_iter().filter(|it| netfilter::has_table(&it.name(&firewall.member)));
+        let tables: BTreeMap<_, _> = existing.map(|it| (it, TableState::Unknown)).collect();
+        let is_initial = |table| matches!(table, TableId::Firewall | TableId::InterfaceFrames);
+        let is_untouched = tables.keys().copied().all(is_initial);
+        let closed_firewall = options.closed_firewall.filter(|_| is_untouched);
         let mut this = Self {
             kernel: kernel.clone(),
             health: options.health,
-            installed: Installed {
-                tables: existing.map(|it| (it, TableState::Unknown)).collect(),
-                routes: None,
-            },
+            installed: Installed { tables, routes: None, closed_firewall },
             writer: Writer {
                 kernel: kernel.clone(),
                 socket: netfilter::connect().map_err(FirewallError::Netlink)?,
@@ -198,7 +208,8 @@ impl Reconciler {
                 && firewall.stacked_interfaces.is_empty()
                 && installed.and_then(TableState::current).is_some()
         });
-        let (network, tun) = (&mut self.writer.network, self.writer.tun_index);
+        let network = &mut self.writer.network;
+        let tun = self.writer.tun_index;
         if let Err(error) = network.redirect_inbound(tun, interface).await {
             log_event!(&messages::TUN_DEVICE_VISIBLE, %error);
             self.may_redirect_inbound = false;
@@ -215,7 +226,12 @@ impl Reconciler {
         let errors = self.installed.reconcile(&desired, &mut self.writer).await;
         for (table, state) in &self.installed.tables {
             if let Some(new) = state.current() {
-                conntrack::update(*table, before.get(table).and_then(TableState::current), new);
+                conntrack::update(
+                    &self.kernel,
+                    *table,
+                    before.get(table).and_then(TableState::current),
+                    new,
+                );
             }
         }
         let mut failed_checks = BTreeMap::new();

@@ -1,16 +1,25 @@
 //! Tests the reconciler against the real kernel.
 
+mod announcements;
+mod chained_dnat;
+mod drops;
+mod firewall;
+mod hosts;
+mod peers;
+mod redirect;
+mod tracer;
+
 use std::net::{IpAddr, UdpSocket};
 use std::sync::mpsc::{self, TryRecvError};
 
 use crds::feed::MigrationStep::{InboundOnly, InboundOptional};
 use crds::services::ServiceProtocol::Udp;
 use gm_core::member::TrafficPlan;
+use gm_firewall::rules::EspFlow;
 use test_support::wait_until;
 
 use super::*;
 use crate::kernel::netfilter::messages::{read_generation, read_packet_counts};
-use crate::kernel::nftables::EspFlow;
 use crate::test_support::test_netns::{in_new_netns, ip, nft, nft_list, runtime};
 use crate::test_support::test_pod::Fate::{Dropped, Encrypted, Plaintext};
 use crate::test_support::test_pod::{OWN, TestPod, address, socket};
@@ -28,7 +37,8 @@ fn start_with_service() -> TestPod {
 /// Lists a table without its counter values. The words are sorted, because sets have no order.
 fn list(table: TableId) -> Vec<String> {
     let listing = nft_list("--stateless", &format!("table {}", table.name("pod")));
-    let mut words = Vec::from_iter(listing.replace(',', " ").split_whitespace().map(str::to_owned));
+    let mut words: Vec<_> =
+        listing.replace(',', " ").split_whitespace().map(str::to_owned).collect();
     words.sort_unstable();
     words
 }
@@ -40,12 +50,14 @@ fn restores_every_table_after_it_is_deleted_flushed_or_edited() {
         let mut pod = start_with_service();
         let other = "table ip other { chain c { type nat hook postrouting priority 100; }; }";
         nft(other);
+        pod.feed
+            .set_network_policies(serde_json::from_str(r#"{"ingress": []}"#).expect("policies"));
         pod.kernel.update_rules(|it| {
-            it.network_policies = serde_json::from_str(r#"{"ingress": []}"#).expect("policies");
             it.firewall.restrict_mark_to_ports = Some([848].into());
             it.has_fast_path = true;
         });
-        let (source, destination) = ([10, 1, 0, 2].into(), [10, 1, 0, 9].into());
+        let source = [10, 1, 0, 2].into();
+        let destination = [10, 1, 0, 9].into();
         pod.kernel.update_elements(|it| {
             it.esp_flows = Arc::new([EspFlow { source, destination, spi: 300 }].into())
         });
@@ -53,9 +65,9 @@ fn restores_every_table_after_it_is_deleted_flushed_or_edited() {
         pod.flush();
         let intact = TableId::ALL.map(list);
         for (table, intact) in TableId::ALL.iter().zip(&intact) {
-            let (name, body) = (table.name("pod"), pod.kernel.desired_rules().render(*table));
-            let chain =
-                body.rsplit("chain ").next().and_then(|it| it.split(' ').next()).expect("a chain");
+            let name = table.name("pod");
+            let built = pod.kernel.desired_rules().build(*table);
+            let chain = &built.chains.last().expect("a chain").name;
             let mut commands = vec![
                 format!("delete table {name}"),
                 format!("flush table {name}"),
@@ -99,7 +111,8 @@ fn is_not_ready_while_another_program_owns_a_table() {
     in_new_netns(|| {
         let pod = start_with_service();
         let mut owner = Command::new("nft").arg("-i").stdin(Stdio::piped()).spawn().expect("nft");
-        let (mut input, name) = (owner.stdin.take().expect("a pipe"), TableId::Roster.name("pod"));
+        let mut input = owner.stdin.take().expect("a pipe");
+        let name = TableId::Roster.name("pod");
         writeln!(input, "delete table {name}; add table {name} {{ flags owner; }}")
             .expect("written");
         let has_failed =
@@ -174,7 +187,9 @@ fn no_packet_is_dropped_when_encryption_starts_or_stops() {
 fn during_a_migration_the_firewall_passes_only_open_flows_that_were_never_encrypted() {
     for migrating in [MEMBER, OWN] {
         in_new_netns(move || {
-            let (mut pod, plain, encrypted) = (start_with_service(), socket(), socket());
+            let mut pod = start_with_service();
+            let plain = socket();
+            let encrypted = socket();
             pod.change(|it| it.steps = [(address(migrating), InboundOnly)].into());
             assert_eq!(pod.send(&plain, MEMBER), Plaintext);
             pod.change(|it| it.steps = [(address(migrating), InboundOptional)].into());
@@ -202,6 +217,44 @@ fn a_new_process_removes_old_rules_and_keeps_what_was_learned() {
         let listing = run_nft_list("ruleset").expect("nft");
         assert!(!listing.contains("obsolete") && !listing.contains("getvpn_pod_esp"), "{listing}");
         assert!(listing.contains("10.1.0.3 . udp . 53"), "{listing}");
+    });
+}
+
+#[test]
+#[ignore = "needs root"]
+fn a_new_pod_gets_the_usual_tables_and_still_repairs_them() {
+    in_new_netns(|| {
+        let list = || {
+            let listing = run_nft_list("ruleset").expect("nft");
+            let rules = listing.lines().filter(|line| !line.contains("packets"));
+            // The kernel lists the elements of a set in any order.
+            let parts = rules.flat_map(|line| line.split([',', '{', '}']));
+            parts.map(|part| part.trim().to_owned()).collect::<std::collections::BTreeSet<_>>()
+        };
+        let generation = || {
+            let socket = netfilter::connect().expect("a socket");
+            netfilter::messages::read_generation(&socket).expect("a generation")
+        };
+        let mut pod = start_with_service();
+        // More elements than fit the default buffer of a socket.
+        let many = (0..8000).map(|number| std::net::Ipv4Addr::from_bits(0xc612_0000 + number));
+        pod.change(|it| it.members.extend(many.map(std::net::IpAddr::from)));
+        let usual = list();
+
+        let before = generation();
+        pod.restart_as_new_pod();
+        // The test has removed the tables, and closed the firewall. The member has created the
+        // tables, filled their sets with at most 256 elements at a time, and opened it.
+        assert_eq!(generation() - before, 2 + 1 + 68 + 1);
+        let found = list();
+        assert_eq!(found.symmetric_difference(&usual).collect::<Vec<_>>(), [""; 0]);
+        assert_eq!([MEMBER, OUTSIDER].map(|to| pod.send(&socket(), to)), [Encrypted, Plaintext]);
+
+        // The member did not listen for events while it filled the sets.
+        nft("delete table inet getvpn_pod_roster");
+        wait_until("the repair", || {
+            run_nft_list("table inet getvpn_pod_roster").is_ok_and(|it| it.contains("198.18.0.1"))
+        });
     });
 }
 
@@ -280,7 +333,7 @@ fn an_update_beyond_the_netlink_buffers_is_not_mistaken_for_damage() {
         // The observer counts as the pod's own firewall, for which a timer adds one more table.
         wait_until("the firewall check", || {
             let tables = run_nft_list("tables").expect("nft");
-            tables.contains(crate::kernel::netfilter::layout::FIREWALL_CHECK_TABLE)
+            tables.contains(gm_firewall::layout::FIREWALL_CHECK_TABLE)
         });
         let before = generation();
         let many = (0..50_000).map(|it| IpAddr::V4((0x0a02_0000 + it).into()));
@@ -301,7 +354,8 @@ fn the_firewall_keeps_its_counters_when_its_rules_change() {
         nft("table ip other { chain c { type nat hook postrouting priority 100; }; }");
         wait_until("the NAT chain to be seen", || pod.kernel.desired_rules().host_has_snat);
         pod.flush();
-        let (intact, open) = (list(TableId::Firewall), pod.kernel.desired_rules().plan.clone());
+        let intact = list(TableId::Firewall);
+        let open = pod.kernel.desired_rules().plan.clone();
         for drops in 1..=2 {
             pod.set_policy(&TrafficPlan::for_unregistered_member(true, Vec::new()));
             assert!(socket().send_to(b"secret", (OUTSIDER, 53)).is_err());

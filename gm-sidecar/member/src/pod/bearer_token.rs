@@ -134,10 +134,7 @@ impl BearerToken {
             Attempt::Current | Attempt::Successor => 0,
             Attempt::Previous(position) => position + 1,
         };
-        match position < previous.len() {
-            true => Attempt::Previous(position),
-            false => Attempt::Current,
-        }
+        if position < previous.len() { Attempt::Previous(position) } else { Attempt::Current }
     }
 
     /// Skips what it cannot read, because only a restore of the cluster needs these tokens.
@@ -218,7 +215,7 @@ mod tests {
         assert_eq!(headers[NEXT_TOKEN], next);
 
         let accepted = Response::builder().header(NEXT_TOKEN, "true").body(());
-        (token.handle_response(sent, &accepted.expect("a response"))).expect("handled");
+        token.handle_response(sent, &accepted.expect("a response")).expect("handled");
         assert_eq!(*read(&token.current).expect("a token"), next);
         assert!(!token.next.exists());
     }
@@ -283,7 +280,7 @@ mod tests {
         fs::write(&token.previous, lines).expect("written");
         assert!(call_operator(&token, &mut FIRST.to_owned(), true));
         let kept = token.read_previous();
-        let kept = Vec::from_iter(kept.iter().map(|(_, token)| token.as_str()));
+        let kept: Vec<_> = kept.iter().map(|(_, token)| token.as_str()).collect();
         assert_eq!(kept, [FIRST, "week"]);
     }
 }

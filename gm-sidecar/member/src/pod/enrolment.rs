@@ -8,8 +8,8 @@ use crds::enrolment::{
 };
 use crds::feed::IDLE_TIMEOUT;
 use crds::pod as pod_layout;
-use gm_core::feed::MemberFeed;
 use gm_core::member::FailureKind;
+use gm_feed::MemberFeed;
 use rcgen::{CertificateParams, DistinguishedName, KeyPair};
 use tokio::sync::mpsc;
 
@@ -158,6 +158,11 @@ impl Enrolment {
             tokio::time::timeout(INITIAL_SYNC_TIMEOUT, has_saved_feed)
                 .await
                 .map_err(|_| "the member addresses and Services were not saved")?;
+        }
+        // The lists follow the snapshot. Without them, the rules would drop allowed connections.
+        if let Some(policies) = &update.config.network_policies {
+            let has_lists = self.feed.wait_until(|feed| feed.has_peer_lists(policies));
+            let _ = tokio::time::timeout(timeout, has_lists).await;
         }
         tracing::info!(revision = self.revision, "restarting from the saved state");
         Ok(update)
@@ -357,9 +362,10 @@ impl Enrolment {
             .map_or(max_wait, |at| at.saturating_duration_since(runtime::clock::now()));
         let wait = until_renewal.clamp(Duration::from_secs(1), max_wait);
         let report = self.build_status_report();
-        let wait = match report.groups.iter().all(|it| it.registered) {
-            true => wait,
-            false => wait.min(REPORT_INTERVAL_WITHOUT_KEYS),
+        let wait = if report.groups.iter().all(|it| it.registered) {
+            wait
+        } else {
+            wait.min(REPORT_INTERVAL_WITHOUT_KEYS)
         };
         let request = WatchRequest {
             revision: self.revision.clone(),
@@ -451,7 +457,10 @@ impl Enrolment {
             without_multicast: report.without_multicast,
             groups: groups.collect(),
             cut_off: self.rejection.clone().or(report.cut_off),
-            node_limitations: (self.pod_env.on_node.iter())
+            node_limitations: self
+                .pod_env
+                .on_node
+                .iter()
                 .flat_map(|pod| pod.limitations.clone())
                 .collect(),
         }

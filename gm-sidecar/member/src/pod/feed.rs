@@ -7,6 +7,7 @@
 use std::collections::BTreeMap;
 use std::io;
 use std::path::PathBuf;
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
@@ -15,7 +16,7 @@ use crds::feed::{
     ConfigurationWatch, IDLE_TIMEOUT, JoinRequest, MAX_RESPONSE_BYTES, Request, Response,
     SubscriptionSettings, Update, encode,
 };
-use gm_core::feed::MemberFeed;
+use gm_feed::MemberFeed;
 use runtime::{json_lines, lock};
 use tokio::io::{AsyncRead, AsyncWrite};
 use tokio::net::UnixStream;
@@ -43,7 +44,8 @@ pub async fn reconnect_forever<F: Future<Output = io::Result<()>>>(
     group: &str,
     mut connect: impl FnMut() -> F,
 ) {
-    let (mut backoff, mut logged) = (MIN_BACKOFF, String::new());
+    let mut backoff = MIN_BACKOFF;
+    let mut logged = String::new();
     loop {
         let started = runtime::clock::now();
         let problem = connect().await.err().map(|it| it.to_string()).unwrap_or_default();
@@ -156,6 +158,7 @@ impl Subscriptions {
             report: request.report.clone().within_limits(),
             supports_pair_keys: true,
             supports_links: true,
+            supports_peer_lists: true,
         })));
         let (sender, response) = oneshot::channel();
         {
@@ -203,14 +206,16 @@ impl Subscription {
             return false;
         }
         let group_id = self.group.group_id;
-        let mut response =
-            self.feed.read(|feed| response.with_known_keys(feed.group_state(group_id)));
+        let mut response = self.feed.read(|feed| {
+            let known = feed.group_state(group_id);
+            response.with_known_keys(known).with_known_peer_lists(known)
+        });
         let is_heartbeat = matches!(&response, Response::Update(update) if update.is_empty());
         if let Some(journal) = self.journal.clone().filter(|_| !is_heartbeat) {
             let mut journal = journal.lock_owned().await;
             let feed = self.feed.clone();
             let save = move || {
-                journal.record(&response, || feed.read(|feed| feed.group_state(group_id).cloned()));
+                journal.record(&response, || feed.read(|feed| feed.to_snapshot(group_id)));
                 response
             };
             response = run_blocking(save).await;
@@ -245,7 +250,8 @@ impl Subscription {
     ) -> io::Result<()> {
         let (sender, outgoing) = json_lines::channel();
         let send = |request: &Request| sender.try_send(encode(request)).map_err(io::Error::other);
-        let (group_id, acknowledged) = (self.group.group_id, Notify::new());
+        let group_id = self.group.group_id;
+        let acknowledged = Notify::new();
         lock(&self.watches).streams.insert(group_id, sender.clone());
         let last_report = Mutex::new(None);
         let send_report = || {
@@ -261,8 +267,10 @@ impl Subscription {
             IDLE_TIMEOUT,
             |response| queue.try_send(response).map_err(io::Error::other),
         );
+        let had_snapshot = AtomicBool::new(false);
         let apply = async {
             while let Some(response) = responses.recv().await {
+                had_snapshot.fetch_or(matches!(response, Response::Snapshot(_)), Ordering::Relaxed);
                 if self.handle_response(response).await {
                     received.send_modify(|count| *count += 1);
                 }
@@ -277,6 +285,10 @@ impl Subscription {
                 (sent..count).try_for_each(|_| send(&Request::Ack))?;
                 sent = count;
                 acknowledged.notify_one();
+                // A snapshot is parsed beside the old state.
+                if had_snapshot.swap(false, Ordering::Relaxed) {
+                    runtime::memory::release_free_memory();
+                }
             }
             Ok(())
         };
@@ -293,6 +305,8 @@ impl Subscription {
                 public_key: self.feed.read(|feed| feed.keys.table().own_key()),
                 ..join
             }))?;
+            // The first tables, with all their elements, have been written.
+            runtime::memory::release_free_memory();
             // Force the status report to be resent. The operator ignored any report sent before the
             // `Join` request.
             *lock(&last_report) = None;

@@ -31,7 +31,8 @@ pub(super) fn set_up_handover(
     let path = pod_env.state_dir.join(HANDOVER_SOCKET_FILE);
     let failed = |error: std::io::Error| PodError::with_path(&path, error);
     let inherited = if pod_env.has_predecessor() {
-        let (mark, queues) = (config.network.mark, config.queue_count().count());
+        let mark = config.network.mark;
+        let queues = config.queue_count().count();
         let stream = own_data_path.map_or_else(|| connect_to_predecessor(&path), Ok);
         stream
             .and_then(|it| HandoverState::request_from_previous_process(it, mark, queues.into()))

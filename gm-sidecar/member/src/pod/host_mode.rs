@@ -3,7 +3,7 @@
 use std::path::{Path, PathBuf};
 
 use crds::host::REMOVED_REASON;
-use gm_core::feed::MemberFeed;
+use gm_feed::MemberFeed;
 
 use super::operator::OperatorError;
 use super::state::SavedEnrolment;

@@ -13,6 +13,7 @@ use crds::enrolment::{ENFORCES_NETWORK_POLICIES, NEXT_HOPS, RejectionBody};
 use crds::feed;
 use crds::node_member::{FOR_POD, POD_ADDRESSES, PodName};
 use crds::pod as pod_layout;
+use gm_firewall::rules::firewall::OPERATOR_SOURCE_PORTS;
 use http::{Method, Request, Response, StatusCode, header};
 use http_body_util::{BodyExt, Full, Limited};
 use hyper::body::{Bytes, Incoming};
@@ -33,7 +34,6 @@ use super::bearer_token::BearerToken;
 use super::trust::OperatorTrust;
 use crate::agent_channel::{self, Call, OperatorRequest};
 use crate::kernel::network;
-use crate::kernel::nftables::firewall::OPERATOR_SOURCE_PORTS;
 
 /// Timeout for the TCP connection and the TLS handshake.
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(5);
@@ -129,11 +129,10 @@ impl OperatorClient {
             wait,
             next_hops: read_next_hops().await,
         };
-        let response = match agent_channel::is_attached() {
-            true => {
-                (agent_channel::call_async(Call::Post(request)).await).map_err(to_request_error)?
-            }
-            false => self.post_with_headers(&request, Request::builder()).await,
+        let response = if agent_channel::is_attached() {
+            agent_channel::call_async(Call::Post(request)).await.map_err(to_request_error)?
+        } else {
+            self.post_with_headers(&request, Request::builder()).await
         };
         let parsed = response?.map(serde_json::from_value).transpose();
         parsed.map_err(|error| to_request_error(format!("cannot parse the response: {error}")))
@@ -236,7 +235,7 @@ impl OperatorClient {
         // result, because `send_request` reports connection errors.
         tokio::spawn(connection.with_upgrades());
         let response = sender.send_request(request).await.map_err(to_request_error)?;
-        (self.token.handle_response(attempt, &response)).map_err(to_request_error)?;
+        self.token.handle_response(attempt, &response).map_err(to_request_error)?;
         Ok(response)
     }
 
@@ -247,7 +246,10 @@ impl OperatorClient {
         let failed_at =
             |what: &str, error: &dyn Display| to_request_error(format!("{what}: {error}"));
         let endpoints = self.read_file(pod_layout::ENDPOINT_FILE)?;
-        let endpoint: SocketAddr = (endpoints.split_whitespace().cycle().nth(index))
+        let endpoint: SocketAddr = endpoints
+            .split_whitespace()
+            .cycle()
+            .nth(index)
             .unwrap_or_default()
             .parse()
             .map_err(|error| failed_at(pod_layout::ENDPOINT_FILE, &error))?;
@@ -280,7 +282,7 @@ impl OperatorClient {
 }
 
 fn join_addresses(addresses: &[IpAddr]) -> String {
-    Vec::from_iter(addresses.iter().map(IpAddr::to_string)).join(",")
+    addresses.iter().map(IpAddr::to_string).collect::<Vec<_>>().join(",")
 }
 
 pub(super) async fn read_next_hops() -> Vec<IpAddr> {

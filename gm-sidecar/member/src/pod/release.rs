@@ -119,7 +119,7 @@ pub async fn run(pod_env: &PodEnvironment, mut shutdown: Shutdown) -> Result<(),
     let listener = TcpListener::bind(&addresses[..]).await;
     let listener = listener.map_err(RunError::Endpoint)?;
     let control = control::bind(&pod_env.control_socket_path()).map_err(RunError::Endpoint)?;
-    let status = (probes.clone()).route(STATUS_PATH, get(async move || Json(report)));
+    let status = probes.clone().route(STATUS_PATH, get(async move || Json(report)));
     tokio::spawn(observability::serve_router(listener, probes, shutdown.clone()));
     let server = axum::serve(control, status);
     let served = server.with_graceful_shutdown(async move { shutdown.wait().await });

@@ -4,12 +4,17 @@
 //! firewall drops it. Other traffic between the two hosts is not counted, because the policy may
 //! allow it in plaintext.
 
-use std::fmt::Write as _;
-use std::net::IpAddr;
 use std::path::Path;
 
+use gm_core::ip::Family;
+use gm_firewall::layout::{PROBE_TABLE_PREFIX, Tag};
+use gm_firewall::nft::fields::{
+    IIFNAME, OIFNAME, TCP_DPORT, TCP_SPORT, UDP_DPORT, UDP_SPORT, address,
+};
+use gm_firewall::nft::{End, Hook, Table, TableName, count, raw};
+use gm_firewall::rule;
+
 use super::{ProbeKind, ReachabilityProbe};
-use crate::kernel::netfilter::layout::{Hook, PROBE_TABLE_PREFIX, TableName, Tag};
 use crate::kernel::netfilter::nft::{FirewallError, remove_table, replace_table};
 use crate::kernel::netfilter::{connect, messages};
 
@@ -31,16 +36,19 @@ impl PlaintextCounter {
         }
         // Include the PID in the name, because several processes may probe concurrently.
         let table = TableName::inet(&format!("{PROBE_TABLE_PREFIX}{}", std::process::id()));
-        replace_table(&table, &render_ruleset(probe, device))?;
+        replace_table(&table, &build_table(probe, device))?;
         Ok(Self { table })
     }
 
     pub(super) fn read_packet_count(&self) -> Result<u64, FirewallError> {
         let counts = connect().and_then(|it| messages::read_packet_counts(&it, &self.table.name));
         // The table has two counters, unless another program has deleted it.
-        let counts = counts.and_then(|it| match it.is_empty() {
-            true => Err(std::io::ErrorKind::NotFound.into()),
-            false => Ok(it.values().sum()),
+        let counts = counts.and_then(|it| {
+            if it.is_empty() {
+                Err(std::io::ErrorKind::NotFound.into())
+            } else {
+                Ok(it.values().sum())
+            }
         });
         counts.map_err(FirewallError::Netlink)
     }
@@ -56,40 +64,39 @@ impl Drop for PlaintextCounter {
     }
 }
 
-/// Renders the nftables rules that count plaintext probe packets. Outbound packets are counted
-/// after filtering (priority 0). Inbound packets are counted before filtering.
-fn render_ruleset(probe: &ReachabilityProbe, device: &str) -> String {
+/// Builds the table that counts plaintext probe packets. Outbound packets are counted after
+/// filtering (priority 0). Inbound packets are counted before filtering.
+fn build_table(probe: &ReachabilityProbe, device: &str) -> Table {
     let host = probe.target.ip();
-    let (family, echo) = match host {
-        IpAddr::V4(_) => ("ip", "icmp"),
-        IpAddr::V6(_) => ("ip6", "icmpv6"),
-    };
-    // Render the nftables match for probe packets in one direction. The remote port is `dport` in
-    // outbound packets and `sport` in inbound packets.
-    let flow = |remote_port_field: &str, local_port_field: &str| {
-        let protocol = match probe.kind {
-            ProbeKind::Tcp => "tcp",
-            ProbeKind::Udp => "udp",
-            ProbeKind::Icmp => return format!("{echo} type {{ echo-request, echo-reply }}"),
+    // Matches the packets that have the probe's target at `end`.
+    let match_probe = |end: End| {
+        let is_target = address(Family::from_address(host), end).is(host);
+        let (source, destination) = match probe.kind {
+            ProbeKind::Tcp => (TCP_SPORT, TCP_DPORT),
+            ProbeKind::Udp => (UDP_SPORT, UDP_DPORT),
+            ProbeKind::Icmp => {
+                let icmp = if host.is_ipv4() { "icmp" } else { "icmpv6" };
+                return rule![
+                    is_target,
+                    raw(format!("{icmp} type {{ echo-request, echo-reply }}"))
+                ];
+            }
         };
-        let mut text = format!("{protocol} {remote_port_field} {}", probe.target.port());
-        if probe.source_port != 0 {
-            let _ = write!(text, " {protocol} {local_port_field} {}", probe.source_port);
-        }
-        text
+        let (remote, local) =
+            if end == End::Source { (source, destination) } else { (destination, source) };
+        let has_local_port = (probe.source_port != 0).then(|| local.is(probe.source_port));
+        rule![is_target, remote.is(probe.target.port()), has_local_port]
     };
-    let (to_host, from_host) = (flow("dport", "sport"), flow("sport", "dport"));
-    format!(
-        "\tcounter clear_outbound {{ }}\n\tcounter clear_inbound {{ }}\n\
-         \tchain output {{\n\t\t{}\n\
-         \t\toifname != \"{device}\" {family} daddr {host} {to_host} {} counter name clear_outbound\n\t}}\n\
-         \tchain input {{\n\t\t{}\n\
-         \t\tiifname != \"{device}\" {family} saddr {host} {from_host} {} counter name clear_inbound\n\t}}\n",
-        Hook::COUNT_PROBES_OUT,
-        Tag::REDIRECTED.is_absent(),
-        Hook::BEFORE_CONNTRACK_IN,
-        Tag::DECRYPTED.is_absent(),
-    )
+    let mut table = Table::default();
+    for (name, hook, interface, end, tag) in [
+        ("clear_outbound", Hook::COUNT_PROBES_OUT, OIFNAME, End::Destination, Tag::REDIRECTED),
+        ("clear_inbound", Hook::BEFORE_CONNTRACK_IN, IIFNAME, End::Source, Tag::DECRYPTED),
+    ] {
+        table.counters.insert(name.to_owned());
+        let rule = rule![interface.is_not(device), match_probe(end), tag.is_absent(), count(name)];
+        table.add_base_chain(name, hook, [rule]);
+    }
+    table
 }
 
 #[cfg(test)]
@@ -98,8 +105,8 @@ mod tests {
     use std::time::Duration;
 
     use super::*;
-    use crate::kernel::netfilter::nft::{apply_nft_script, run_nft_list};
-    use crate::test_support::test_netns::{in_new_netns, ip};
+    use crate::kernel::netfilter::nft::run_nft_list;
+    use crate::test_support::test_netns::{in_new_netns, ip, nft};
 
     fn test_probe(target: &str, kind: ProbeKind) -> ReachabilityProbe {
         ReachabilityProbe {
@@ -113,14 +120,14 @@ mod tests {
 
     #[test]
     fn rules_match_only_probe_flow_on_other_devices() {
-        let web = render_ruleset(&test_probe("10.1.0.3:443", ProbeKind::Tcp), "getvpn0");
-        let ping = render_ruleset(&test_probe("[fd00::3]:0", ProbeKind::Icmp), "getvpn0");
+        let web = build_table(&test_probe("10.1.0.3:443", ProbeKind::Tcp), "getvpn0");
+        let ping = build_table(&test_probe("[fd00::3]:0", ProbeKind::Icmp), "getvpn0");
         for (rules, rule) in [
             (&web, "oifname != \"getvpn0\" ip daddr 10.1.0.3 tcp dport 443 tcp sport 61009 "),
             (&web, "iifname != \"getvpn0\" ip saddr 10.1.0.3 tcp sport 443 tcp dport 61009 "),
             (&ping, "ip6 daddr fd00::3 icmpv6 type { echo-request, echo-reply } "),
         ] {
-            assert!(rules.contains(rule), "{rules}");
+            assert!(rules.to_string().contains(rule), "{rules}");
         }
     }
 
@@ -131,8 +138,7 @@ mod tests {
         in_new_netns(|| {
             ip("link set lo up");
             // No process has PID 0, so this table is orphaned.
-            apply_nft_script("table inet getvpn-reach-0\ntable inet getvpn-reach-1")
-                .expect("tables");
+            nft("table inet getvpn-reach-0\ntable inet getvpn-reach-1");
             for kind in [ProbeKind::Tcp, ProbeKind::Udp, ProbeKind::Icmp] {
                 for target in ["10.1.0.3:443", "[fd00::3]:443"] {
                     PlaintextCounter::new(&test_probe(target, kind), "getvpn0").expect("rules");

@@ -121,7 +121,8 @@ impl EventLog {
 
 /// Logs `event`. `left_out` is the number of similar events suppressed since the last log line.
 fn log_member_event(event: &MemberEvent, left_out: u64) {
-    let (group, message) = (event.group_id, messages::message_for_event(&event.kind));
+    let group = event.group_id;
+    let message = messages::message_for_event(&event.kind);
     match &event.kind {
         MemberEventKind::RegistrationStarted { key_server, protocol, reason } => {
             log_event!(message, group, %key_server, reason = reason.label(), protocol = protocol.as_str());

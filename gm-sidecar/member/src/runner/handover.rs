@@ -143,7 +143,10 @@ impl Runner {
             self.process_messages().await;
             // After a key reset, only the previous process has the keys that are still in use.
             let waits_for_links = clock::now() < link_deadline;
-            let mut groups = (self.member.memberships().iter())
+            let mut groups = self
+                .member
+                .memberships()
+                .iter()
                 .filter(|group| waits_for_links || !group.is_link());
             let has_keys = groups.all(|it| it.has_keys() && !it.is_awaiting_key_activation());
             if has_keys || clock::now() >= deadline {

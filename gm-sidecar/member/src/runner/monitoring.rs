@@ -14,6 +14,8 @@ use crate::{host_warnings, messages};
 pub(super) const TICK_INTERVAL: Duration = Duration::from_secs(1);
 /// Number of ticks between polls of the local source address.
 const POLL_INTERVAL_TICKS: u64 = 5;
+/// Interval for returning the memory that a new configuration or new tables have needed.
+const RELEASE_INTERVAL_TICKS: u64 = 20;
 
 /// Low-water mark for an SA's unused IVs. Below it, the member obtains a new Sender-ID, which gives
 /// it a fresh IV range.
@@ -29,7 +31,8 @@ impl Runner {
                 self.install_data_plane();
             }
         }
-        let (rules, flows) = (self.kernel.desired_rules(), self.data_path.fast_path_flows());
+        let rules = self.kernel.desired_rules();
+        let flows = self.data_path.fast_path_flows();
         if rules.is_forwarding {
             self.data_path.start_pmtu_listener();
         }
@@ -46,6 +49,11 @@ impl Runner {
             self.kernel.update_rules(|it| it.has_fast_path = true);
         }
         self.kernel.update_elements(|it| it.esp_flows = Arc::new(flows));
+        let rules = Arc::downgrade(&rules);
+        if ticks.is_multiple_of(RELEASE_INTERVAL_TICKS) && !self.settled_rules.ptr_eq(&rules) {
+            self.settled_rules = rules;
+            runtime::memory::release_free_memory();
+        }
         if ticks.is_multiple_of(POLL_INTERVAL_TICKS) {
             // Poll for a change of the local source address instead of using netlink events. An
             // address disappears briefly while it is renewed, and netlink would report that as a

@@ -39,8 +39,6 @@ impl Runner {
         // Keep the current member name and TUN device, because they cannot change at run time.
         config.name.clone_from(&self.config.name);
         config.tun_device.clone_from(&self.config.tun_device);
-        let is_pod = self.kernel.desired_rules().firewall.is_pod;
-        self.data_path.set_multicast_replication(config.multicast_replication(is_pod));
         let changed = self.member.reconfigure(
             settings,
             config.failure_mode,
@@ -76,8 +74,10 @@ impl Runner {
     /// Copies the configuration's part of the desired rules. Returns whether they changed.
     pub(super) fn configure_rules(&self) -> bool {
         self.feed.set_bypass(&self.config);
+        self.feed
+            .set_multicast_replication(&self.config, self.kernel.desired_rules().firewall.is_pod);
         let policies = self.config.network_policies.clone();
-        let has_new_policies = self.feed.set_network_policies(policies, &self.kernel);
+        let has_new_policies = self.feed.set_network_policies(policies);
         self.kernel.update_rules(|rules| {
             rules.firewall.ike_ports = self.ike.ports();
             if let Some(ports) = &mut rules.firewall.restrict_mark_to_ports {

@@ -3,8 +3,12 @@
 use std::cmp::Reverse;
 
 use crds::member_report::{BlockedFlow, GroupReport};
-use gm_core::feed::MemberFeed;
 use gm_core::recent_drops::DroppedPackets;
+use gm_feed::MemberFeed;
+use gm_firewall::rules::firewall::{
+    UNMATCHED_SOURCE_COUNTER, is_bypass_counter, is_fail_open_counter,
+};
+use gm_firewall::{NETWORK_POLICY_REASONS, Reason};
 use runtime::clock;
 
 use super::Runner;
@@ -15,10 +19,6 @@ use crate::control::report::{
     copy_sa_counters_to_reports,
 };
 use crate::kernel::Status;
-use crate::kernel::nftables::drops::{NETWORK_POLICY_REASONS, Reason};
-use crate::kernel::nftables::firewall::{
-    is_bypass_counter, is_fail_open_counter, is_unmatched_source_counter,
-};
 
 /// Number of dropped flows in a report.
 const MAX_RECENT_DROPS: usize = 64;
@@ -41,7 +41,7 @@ impl Runner {
         };
         let example = |(source, destination): &(_, _)| format!("{source} to {destination}");
         let drops = kernel.statistics.drops.as_slice().iter();
-        let mut blocked = Vec::from_iter(drops.filter_map(to_blocked_flow));
+        let mut blocked: Vec<_> = drops.filter_map(to_blocked_flow).collect();
         blocked.retain(|_| self.member.is_failing_closed());
         blocked.sort_unstable();
         FirewallReport {
@@ -51,7 +51,7 @@ impl Runner {
             exposures: counted(is_fail_open_counter),
             drops: counted(is_guard_counter),
             bypassed: counted(is_bypass_counter),
-            unmatched: counted(is_unmatched_source_counter),
+            unmatched: counted(|name| name == UNMATCHED_SOURCE_COUNTER),
             unmatched_examples: kernel.statistics.unmatched.iter().map(example).collect(),
             blocked,
         }
@@ -79,7 +79,7 @@ impl Runner {
                 drop_sources::build_group_report(group.group_id, &offenders, now);
         }
         let is_link = |group: &GroupReport| {
-            (self.config.group(group.group_id)).is_some_and(|config| config.scope.is_some())
+            self.config.group(group.group_id).is_some_and(|config| config.scope.is_some())
         };
         let (links, groups) = groups.into_iter().partition(is_link);
         Report {

@@ -4,12 +4,18 @@ use std::io;
 use std::net::{Ipv4Addr, Ipv6Addr, SocketAddr};
 use std::path::Path;
 use std::sync::Arc;
+use std::sync::Weak;
+use std::time::Duration;
 
 use crds::pod::NO_TUN_DEVICE;
 use gm_core::member::{GroupMember, TrafficPlan};
-use runtime::clock;
+use gm_firewall::layout::TableId;
+use gm_firewall::nft::Table;
+use gm_firewall::rules::ESP_PORT;
+use gm_firewall::{Firewall, Rules};
 use runtime::health::Health;
 use runtime::shutdown::{Shutdown, ShutdownTrigger};
+use runtime::{clock, entropy};
 use tokio::sync::mpsc;
 
 use super::drop_log::DropLogLimiter;
@@ -18,21 +24,22 @@ use super::{Handover, RunOptions, Runner, RunnerInputs, handover};
 use crate::config::{Config, ConfigError, FailureMode, FallbackRules};
 use crate::datapath::{self, DatapathFds, Handle, StartError};
 use crate::ike::{IkeError, IkeSockets};
-use crate::kernel::netfilter::layout::TableId;
 use crate::kernel::netfilter::nft::FirewallError;
 use crate::kernel::network::{
     MulticastMirror, NetworkError, RoutingIdsInUse, RoutingManager, check_interfaces,
     list_other_tunnels,
 };
-use crate::kernel::nftables::{Firewall, Rules};
 use crate::kernel::{
-    Kernel, KernelError, ReconcilerHandle, ReconcilerOptions, Redirect, install_table,
-    is_firewall_active,
+    Kernel, KernelError, ReconcilerHandle, ReconcilerOptions, Redirect, install_firewall,
+    install_table, is_firewall_active,
 };
 use crate::{control, credentials, messages, metrics, privileges};
 
 /// Capacity of the control socket's command channel.
 const COMMAND_QUEUE_LEN: usize = 16;
+
+/// Time for which a new pod registers before it writes any tables.
+const FIRST_REGISTRATION_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// Error starting or running a member. Each message includes a remedy.
 #[derive(Debug, thiserror::Error)]
@@ -123,7 +130,7 @@ pub(crate) async fn check_interfaces_and_install_firewall(
             return Err(unsuitable.into());
         }
     }
-    Ok(install_table(rules, TableId::Firewall)?)
+    Ok(install_firewall(rules)?)
 }
 
 /// Installs fallback firewall rules when the configuration file is invalid. Uses whichever settings
@@ -217,7 +224,9 @@ pub async fn run(
         tracing::warn!(%error, "continuing with more privileges than needed");
     }
     let data_path = start_data_path(&config, &network, fds).await?;
-    data_path.set_multicast_replication(config.multicast_replication(rules.firewall.is_pod));
+    data_path
+        .peer_handle()
+        .set_multicast_replication(config.multicast_replication(rules.firewall.is_pod));
     if let Some(datagrams) = data_path.take_ike_receiver() {
         ike.enable_nat_t_port(datagrams, data_path.ike_sender());
     }
@@ -251,6 +260,7 @@ pub async fn run(
         result => result?,
     }
 
+    let closed_firewall = options.is_new_pod.then(|| rules.build(TableId::Firewall));
     let now = clock::now();
     let member = GroupMember::new(
         settings,
@@ -275,6 +285,7 @@ pub async fn run(
         drain_ticks: 0,
         enforce_at: None,
         open_until: options.open_until,
+        settled_rules: Weak::new(),
         health,
         latest: inputs.latest,
         started: now,
@@ -288,7 +299,11 @@ pub async fn run(
     if let Some(predecessor) = predecessor {
         runner.take_over(predecessor).await;
     }
-    let mut reconciler = runner.start_reconciler(routes).await?;
+    if options.is_new_pod {
+        runner.register_behind_closed_firewall().await;
+    }
+    let mut reconciler =
+        runner.start_reconciler(routes, closed_firewall, options.has_redirect_features).await?;
     runner.run_event_loop(&mut reconciler, unknown_spis, queue, inputs.updates, shutdown).await?;
     match options.successor.and_then(|mut it| it.try_recv().ok()) {
         Some(successor) => {
@@ -306,21 +321,56 @@ pub async fn run(
 }
 
 impl Runner {
+    /// Registers before the reconciler starts, so that the first tables that it writes are complete.
+    /// If that takes long, the event loop continues, and reports why.
+    async fn register_behind_closed_firewall(&mut self) {
+        let firewall = &self.kernel.desired_rules().firewall;
+        let is_allowed = |server: &SocketAddr| {
+            let ports = firewall.restrict_mark_to_ports.as_ref();
+            server.port() == ESP_PORT || ports.is_none_or(|ports| ports.contains(&server.port()))
+        };
+        if firewall.ike_ports != self.ike.ports()
+            || !self.config.key_servers().iter().all(is_allowed)
+        {
+            return;
+        }
+        let deadline = clock::now() + FIRST_REGISTRATION_TIMEOUT;
+        loop {
+            self.process_events().await;
+            if self.send_datagrams().await {
+                continue;
+            }
+            if !self.build_traffic_plan().closed || clock::now() >= deadline {
+                return;
+            }
+            let due = self.member.poll_timeout().map_or(deadline, |(at, _)| at.min(deadline));
+            match tokio::time::timeout_at(due.into(), self.ike.receive()).await {
+                Ok(datagram) => self.handle_datagram(&datagram),
+                Err(_) => self.member.handle_timeout(clock::now(), &mut entropy::fill),
+            }
+        }
+    }
+
     /// Takes over the tables and routes. The first desired state is complete, because a previous
     /// process's rules may be carrying traffic.
     async fn start_reconciler(
         &mut self,
         inherited: Option<RoutingIdsInUse>,
+        closed_firewall: Option<Table>,
+        has_redirect_features: bool,
     ) -> Result<ReconcilerHandle, KernelError> {
         self.feed.start(&self.config, self.kernel.clone(), self.health.clone(), &self.data_path);
         self.configure_rules();
-        let (plan, rekey_groups) = (self.prepare_policy(), self.join_rekey_groups());
+        let plan = self.prepare_policy();
+        let rekey_groups = self.join_rekey_groups();
         self.kernel.update_rules(|it| (it.plan, it.firewall.rekey_groups) = (plan, rekey_groups));
         let reconciler = self.kernel.start(ReconcilerOptions {
             network: self.config.network.clone(),
             tun_index: self.data_path.tun_index(),
             inherited,
             health: self.health.clone(),
+            closed_firewall,
+            has_redirect_features,
             redirect: match self.kernel.desired_rules().firewall.is_pod {
                 false => Redirect::Off,
                 true if self.multicast.has_tun_listeners() => Redirect::Outbound,

@@ -3,10 +3,9 @@
 use crds::policy::MEMBERS;
 use gm_core::member::traffic_plan::{FlowAction, KernelPolicyEntry, RuleOrigin, TrafficPlan};
 use gm_core::spd::{AddressRange, Selector};
+use gm_firewall::layout::Mark;
+use gm_firewall::{Firewall, Rules, Ruleset};
 use ipnet::IpNet;
-
-use crate::kernel::netfilter::layout::Mark;
-use crate::kernel::nftables::{Firewall, Rules, Ruleset};
 
 pub(crate) const GROUP: u32 = 7;
 

@@ -30,7 +30,7 @@ pub(crate) fn ip(arguments: &str) {
 
 /// Applies an `nft` script, as another program would.
 pub(crate) fn nft(script: &str) {
-    crate::kernel::netfilter::nft::apply_nft_script(script).expect(script);
+    crate::kernel::netfilter::nft::apply_nft_script(&script.into()).expect(script);
 }
 
 /// Returns the output of `nft list`, which is empty if `object` does not exist.

@@ -10,6 +10,8 @@ use crds::feed::{
 use crds::services::ServiceProtocol;
 use gm_core::ip::checksum;
 use gm_core::member::TrafficPlan;
+use gm_firewall::Rules;
+use gm_firewall::layout::TableId;
 use runtime::health::Health;
 use tokio::runtime::Runtime;
 
@@ -18,10 +20,10 @@ use super::test_netns::{Namespace, ip, nft, runtime};
 use crate::config::Config;
 use crate::datapath;
 use crate::feed::Feed;
+use crate::kernel::netfilter::set_elements::SetElementClient;
 use crate::kernel::netfilter::{connect, messages};
 use crate::kernel::network::RoutingIdsInUse;
-use crate::kernel::nftables::Rules;
-use crate::kernel::{Kernel, ReconcilerHandle, ReconcilerOptions, Redirect};
+use crate::kernel::{Kernel, ReconcilerHandle, ReconcilerOptions, Redirect, install_firewall};
 
 pub(crate) const OWN: &str = "10.1.0.9";
 
@@ -153,10 +155,26 @@ impl TestPod {
     pub(crate) fn restart(&mut self, change: impl FnOnce(&mut FeedState)) {
         self.stop();
         change(&mut self.items);
+        self.start_process(false);
+    }
+
+    /// Removes all tables, and starts like a pod that has never run.
+    pub(crate) fn restart_as_new_pod(&mut self) {
+        self.stop();
+        let tables = TableId::ALL.map(|table| table.name(&firewall().member));
+        SetElementClient::default().delete_tables(&tables).expect("deleted");
+        self.start_process(true);
+    }
+
+    fn start_process(&mut self, is_new: bool) {
         let mut rules =
             Rules::new(firewall(), TrafficPlan::for_unregistered_member(true, Vec::new()));
         rules.firewall.operator = Some(([10, 96, 0, 9], 9443).into());
         rules.firewall.is_pod = true;
+        let closed_firewall = is_new.then(|| rules.build(TableId::Firewall));
+        if is_new {
+            install_firewall(&rules).expect("the closed firewall");
+        }
         (self.feed, self.kernel) = (Feed::default(), Kernel::new(rules.into()));
         self.feed.set_settings(Some(SubscriptionSettings {
             announcements: self.announcements.clone(),
@@ -165,7 +183,13 @@ impl TestPod {
         self.feed.handle_response(GROUP, Response::Snapshot(self.items.clone()));
         let config = Config::parse(CONFIG, Path::new("gm.yaml")).expect("a configuration");
         self.feed.start(&config, self.kernel.clone(), self.health.clone(), &self.data_path);
+        if is_new {
+            assert!(self.feed.prepare_policy(&between_members()));
+            self.kernel.update_rules(|it| it.plan = between_members());
+        }
         let started = self.kernel.start(ReconcilerOptions {
+            closed_firewall,
+            has_redirect_features: false,
             network: Default::default(),
             tun_index: self.data_path.tun_index(),
             inherited: self.inherited.take(),

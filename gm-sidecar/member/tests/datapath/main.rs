@@ -62,7 +62,8 @@ fn raw_esp_carries_ipv4_and_ipv6() {
     assert_only_esp(&frames, SECRET);
     assert_eq!(pair.right.all_drops(), []);
     // The outer header preserves the addresses of the inner packet.
-    let (left, right) = (pair.left.v4, pair.right.v4);
+    let left = pair.left.v4;
+    let right = pair.right.v4;
     let outer: Vec<_> = frames.iter().filter_map(|frame| frame.outer_v4()).collect();
     for direction in [(left, right, 50), (right, left, 50)] {
         assert!(outer.contains(&direction), "{direction:?}");

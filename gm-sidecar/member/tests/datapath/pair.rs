@@ -82,7 +82,8 @@ pub(crate) fn start_pair(options: PairOptions) -> Pair {
     let number = NUMBER.fetch_add(1, Ordering::Relaxed);
     let name = |side| format!("gvd{}-{number}{side}", std::process::id());
     let namespaces = Namespaces(name('l'), name('r'));
-    let (left, right) = (namespaces.0.clone(), namespaces.1.clone());
+    let left = namespaces.0.clone();
+    let right = namespaces.1.clone();
     ip(&format!("netns add {left}"));
     ip(&format!("netns add {right}"));
     ip(&format!("link add eth0 netns {left} type veth peer name eth0 netns {right}"));

@@ -52,7 +52,8 @@ fn queues_share_the_flows_and_keep_each_in_order() {
         let queue_totals = |host: &super::pair::TestHost| host.handle.counters().queues;
         let all = FLOWS as u64 * u64::from(DATAGRAMS);
         wait_until("the counters", || {
-            let (left, right) = (queue_totals(&pair.left), queue_totals(&pair.right));
+            let left = queue_totals(&pair.left);
+            let right = queue_totals(&pair.right);
             let sent: u64 = left.iter().map(|it| it.sent_packets).sum();
             let received: u64 = right.iter().map(|it| it.received_packets).sum();
             sent >= all && received >= all

@@ -14,7 +14,7 @@ mod queue;
 
 use std::time::{Duration, Instant};
 
-use crds::policy::{RekeyPolicy, RekeyTransport};
+use crds_base::policy::{RekeyPolicy, RekeyTransport};
 
 use crate::state::group::Group;
 use crate::state::membership::Member;

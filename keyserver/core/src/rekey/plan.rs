@@ -11,7 +11,7 @@ mod traffic_keys;
 use std::collections::BTreeSet;
 use std::time::Duration;
 
-use crds::policy::GroupPolicy;
+use crds_base::policy::GroupPolicy;
 use gikev2::Entropy;
 use gikev2::rekey::key_tree::{KeyTree, TreeChange};
 use gikev2::rekey::{COLD_START_ACTIVATION_DELAY, RESET_MESSAGE_ID};
@@ -198,7 +198,8 @@ struct RekeyDraft<'a> {
 impl RekeyDraft<'_> {
     /// Adds `change` to the rekey. Returns `false` if there is nothing to do.
     fn apply_change(&mut self, change: &KeyChange) -> Result<bool, PlanError> {
-        let (group, time) = (self.group, self.time);
+        let group = self.group;
+        let time = self.time;
         let delay_ms = u64::from(self.policy.activation_delay_ms);
         match change {
             KeyChange::Scheduled(RekeyTask::GenerateSigningKey) => return Ok(false),
@@ -301,7 +302,8 @@ impl RekeyDraft<'_> {
     /// the message has room, the key is also withheld from members that left the group earlier.
     fn replace_rekey_sa(&mut self, excluded: &[&Member]) -> Result<(), PlanError> {
         let mut sa = self.new_rekey_sa();
-        let (group, tree) = (self.group, self.group.tree.tree());
+        let group = self.group;
+        let tree = self.group.tree.tree();
         sa.excluded = excluded.iter().copied().map(ExcludedMember::from).collect();
         let in_current_epoch = excluded.iter().filter(|it| it.epoch == group.epoch);
         let excluded_leaves: Vec<u32> = in_current_epoch.map(|member| member.leaf).collect();
@@ -354,7 +356,8 @@ impl RekeyDraft<'_> {
     }
 
     fn apply_policy_change(&mut self) -> Result<(), PlanError> {
-        let (old, new) = (&self.group.policy, self.policy);
+        let old = &self.group.policy;
+        let new = self.policy;
         self.rekey.policy = Some(Box::new(new.clone()));
         // Replace all keys and make all members re-register if any of these changed:
         //

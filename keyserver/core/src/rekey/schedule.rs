@@ -1,7 +1,7 @@
 //! Determines when each group needs its next rekey. The schedule depends only on the replicated
 //! state and the time, so it survives a change of Raft leader.
 
-use crds::policy::GroupPolicy;
+use crds_base::policy::GroupPolicy;
 
 use crate::log_time::LogTime;
 use crate::state::group::Group;

@@ -1,6 +1,6 @@
 //! Loads rekey signing keys from the bytes stored in the replicated state.
 
-use crds::policy::SignatureAlgorithm;
+use crds_base::policy::SignatureAlgorithm;
 use gikev2::crypto::signature::{PrivateKey, SignatureAlgorithm as WireAlgorithm, Signer as _};
 
 use crate::error::PlanError;

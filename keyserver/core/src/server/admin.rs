@@ -5,9 +5,9 @@ mod departures;
 use std::collections::{BTreeMap, VecDeque};
 use std::time::Instant;
 
-use crds::admin::error::{ErrorBody, ErrorCode};
-use crds::admin::request::RekeyAccepted;
-use crds::policy::{GroupPolicy, ValidatedPolicy};
+use crds_base::admin::error::{ErrorBody, ErrorCode};
+use crds_base::admin::request::RekeyAccepted;
+use crds_base::policy::{GroupPolicy, ValidatedPolicy};
 use gikev2::Entropy;
 
 use super::{KeyServer, Role};

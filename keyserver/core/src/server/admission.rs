@@ -5,7 +5,7 @@
 //! proposals of all groups and enforces the lowest of their limits.
 //! [`crate::registration::authorise_gikev2`] then checks each registration against its own group.
 
-use crds::policy::RegistrationPolicy;
+use crds_base::policy::RegistrationPolicy;
 use gikev2::responder::AdmissionSettings;
 
 use super::KeyServer;

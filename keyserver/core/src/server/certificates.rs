@@ -130,7 +130,8 @@ impl KeyServer {
             expiries.not_before = Some(now + MIN_MEMBER_REMOVAL_INTERVAL);
         }
         for (group_id, registration_ids) in expired {
-            let (group, state) = (self.group_name(group_id), self.state.group(group_id));
+            let group = self.group_name(group_id);
+            let state = self.state.group(group_id);
             let members = registration_ids.iter();
             let members = members.filter_map(|id| state.and_then(|group| group.members.get(*id)));
             let mut excluded = Vec::new();
@@ -156,9 +157,9 @@ impl KeyServer {
         };
         let members =
             registration_ids.iter().filter_map(|id| self.state.group(*group_id)?.members.get(*id));
-        let expired = Vec::from_iter(
-            members.filter(|it| it.certificate_expiry_ms().is_some_and(|at| at <= command.unix_ms)),
-        );
+        let expired: Vec<_> = members
+            .filter(|it| it.certificate_expiry_ms().is_some_and(|at| at <= command.unix_ms))
+            .collect();
         if expired.is_empty() || self.certificate_expiries.ignored {
             return;
         }
@@ -172,7 +173,8 @@ impl KeyServer {
 
     /// Queues the rekeys that the previous primary did not finish after removing expired members.
     pub(super) fn resume_rekeys_for_expired_certificates(&mut self) {
-        for group_id in Vec::from_iter(self.certificate_expiries.pending_rekeys.keys().copied()) {
+        for group_id in self.certificate_expiries.pending_rekeys.keys().copied().collect::<Vec<_>>()
+        {
             self.queue_rekey_for_expired_certificate(group_id);
         }
     }

@@ -63,7 +63,8 @@ impl KeyServer {
             self.timers.set_deadline(group_id, Some(now));
         }
         self.applied_index = index;
-        let (name, time) = (&self.endpoint.name, self.state.time());
+        let name = &self.endpoint.name;
+        let time = self.state.time();
         self.clock.handle_command(now, &self.role, name, command, time);
         let is_own = self.proposals.mark_applied(&command.key);
         if is_own {
@@ -102,8 +103,8 @@ impl KeyServer {
             Action::Register(register) => {
                 if let Outcome::Registered { replaced, registration_id } = outcome {
                     if first_apply {
-                        let (time, rate_limiter) =
-                            (self.state.time(), &mut self.registrations.rate_limiter);
+                        let time = self.state.time();
+                        let rate_limiter = &mut self.registrations.rate_limiter;
                         rate_limiter.record_registration(
                             time,
                             register.group_id,

@@ -3,7 +3,7 @@
 use std::net::{Ipv4Addr, Ipv6Addr, SocketAddr};
 use std::time::Instant;
 
-use crds::policy::RekeyTransport;
+use crds_base::policy::RekeyTransport;
 use gikev2::{Entropy, Transmit};
 
 use super::key_changes::GroupRekeyProgress;
@@ -175,8 +175,9 @@ impl KeyServer {
         sent_by_self: bool,
         entropy: &mut dyn Entropy,
     ) {
-        let (group_id, sent, unacknowledged) =
-            (finished.group_id, &finished.sent, &finished.unacknowledged);
+        let group_id = finished.group_id;
+        let sent = &finished.sent;
+        let unacknowledged = &finished.unacknowledged;
         let Some(group) = self.state.group(group_id) else {
             return;
         };

@@ -207,7 +207,7 @@ impl KeyServer {
         let gdoi = group.and_then(|group| group.policy.registration.gdoi);
         let needs_sender_ids = group.is_none_or(|group| group.policy.needs_sender_ids());
         let mut other_names =
-            (offer.identity).alternative_names_with_expiry(offer.request.certificate.as_ref());
+            offer.identity.alternative_names_with_expiry(offer.request.certificate.as_ref());
         other_names.push(MemberIdentity::new_gdoi_member_marker());
         let register = RegisterParams {
             group_id: offer.group_id,
@@ -240,7 +240,7 @@ impl KeyServer {
         outcome: &Outcome,
         entropy: &mut dyn Entropy,
     ) {
-        let accepted = (self.gdoi.as_mut()).and_then(|gdoi| gdoi.accepted.remove(key));
+        let accepted = self.gdoi.as_mut().and_then(|gdoi| gdoi.accepted.remove(key));
         let Some((handle, mut offer)) = accepted else {
             return;
         };
@@ -253,7 +253,8 @@ impl KeyServer {
                 let member = group.and_then(|group| group.members.get(registration_id));
                 group.zip(member).ok_or(RejectionCause::TimedOut)
             });
-        let (request, identity) = (&offer.request, &offer.identity);
+        let request = &offer.request;
+        let identity = &offer.identity;
         let (group, member) = match granted {
             Ok(granted) => granted,
             Err(cause) => {

@@ -120,7 +120,8 @@ impl KeyServer {
         incoming: IncomingRegistration,
         entropy: &mut dyn Entropy,
     ) {
-        let (handle, request) = (incoming.handle, &*incoming.request);
+        let handle = incoming.handle;
+        let request = &*incoming.request;
         let certificate = request.certificate.as_ref();
         let identity = MemberIdentity::new(&request.identity, certificate.map(|it| it.subject()));
         let peer = RegisteringPeer { handle, identity, remote: request.remote };
@@ -158,7 +159,8 @@ impl KeyServer {
         request: &RegistrationRequest,
         entropy: &mut dyn Entropy,
     ) -> Result<Option<(CommandKey, u32)>, RejectionCause> {
-        let (handle, identity) = (peer.handle, &peer.identity);
+        let handle = peer.handle;
+        let identity = &peer.identity;
         let (group_id, group) = self.find_requested_group(&request.group)?;
         registration::authorise_gikev2(group, identity, request)?;
         self.check_registration_rate(now, group_id, identity)?;
@@ -229,8 +231,10 @@ impl KeyServer {
         let Some(pending) = self.registrations.uncommitted.remove(key) else {
             return self.complete_gdoi_registration(key, outcome, entropy);
         };
-        let (peer, group_id) = (pending.peer, pending.group_id);
-        let (group, time) = (self.group_name(group_id), self.clock.timestamp(now, &self.role));
+        let peer = pending.peer;
+        let group_id = pending.group_id;
+        let group = self.group_name(group_id);
+        let time = self.clock.timestamp(now, &self.role);
         let granted =
             registration::registration_id_from_outcome(outcome).and_then(|registration_id| {
                 let group = self.state.group(group_id);
@@ -243,7 +247,8 @@ impl KeyServer {
             Ok(grant) => grant,
             Err(cause) => return self.reject_registration(now, &peer, group, cause, entropy),
         };
-        let (registration_id, sender_ids) = (grant.registration_id, grant.keys.sender_ids.clone());
+        let registration_id = grant.registration_id;
+        let sender_ids = grant.keys.sender_ids.clone();
         let handle = peer.handle;
         // Track the registration only if the response was sent. Sending fails if the member has
         // abandoned the exchange. The abandoned registration is already committed to Raft, but the

@@ -4,7 +4,7 @@
 use std::collections::VecDeque;
 use std::time::{Duration, Instant};
 
-use crds::admin::request::RekeyAccepted;
+use crds_base::admin::request::RekeyAccepted;
 use gikev2::Entropy;
 
 use super::KeyServer;

@@ -74,7 +74,8 @@ impl KeyServer {
     /// function proposes that rekey. If not, it registers a placeholder with the member's identity,
     /// and a later call evicts the placeholder.
     pub(super) fn reapply_lost_evictions(&mut self, now: Instant, entropy: &mut dyn Entropy) {
-        let (is_witness, lost) = (self.is_witness(), &mut self.lost_evictions);
+        let is_witness = self.is_witness();
+        let lost = &mut self.lost_evictions;
         let in_flight = lost.in_flight.as_ref();
         if !is_witness || in_flight.is_some_and(|key| self.proposals.contains(key)) {
             return;

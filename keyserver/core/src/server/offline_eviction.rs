@@ -9,7 +9,7 @@
 use std::net::{IpAddr, Ipv4Addr, SocketAddr};
 use std::time::Instant;
 
-use crds::admin::request::RekeyAccepted;
+use crds_base::admin::request::RekeyAccepted;
 use gikev2::Entropy;
 
 use super::KeyServer;

@@ -106,8 +106,8 @@ mod tests {
 
     #[test]
     fn allows_burst_of_ten_then_one_every_five_seconds() {
-        let (mut limiter, start) =
-            (RegistrationRateLimiter::default(), LogTime::from_millis(1_782_864_000_000));
+        let mut limiter = RegistrationRateLimiter::default();
+        let start = LogTime::from_millis(1_782_864_000_000);
         let after = |milliseconds| start.plus_millis(milliseconds);
         assert_eq!(count_allowed(&mut limiter, start, 7, "m-1"), 10);
         assert_eq!(count_allowed(&mut limiter, after(4_999), 7, "m-1"), 0);
@@ -120,8 +120,8 @@ mod tests {
 
     #[test]
     fn exceeding_burst_extends_the_wait() {
-        let (mut limiter, start) =
-            (RegistrationRateLimiter::default(), LogTime::from_millis(1_000));
+        let mut limiter = RegistrationRateLimiter::default();
+        let start = LogTime::from_millis(1_000);
         for _ in 0..20 {
             limiter.record_registration(start, 7, &member("m-1"));
         }

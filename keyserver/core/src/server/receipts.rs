@@ -2,7 +2,7 @@
 
 use std::collections::BTreeSet;
 
-use crds::policy::RekeyTransport;
+use crds_base::policy::RekeyTransport;
 
 use crate::state::command::RekeyReason;
 use crate::state::group::Group;
@@ -57,7 +57,7 @@ impl Receipts {
             return;
         }
         let mute = group.members.iter().filter(|it| sent.has_recipient(it) && !it.acknowledges);
-        let mut missing = BTreeSet::from_iter(mute.map(|it| it.registration_id));
+        let mut missing: BTreeSet<_> = mute.map(|it| it.registration_id).collect();
         // A member that is no longer registered gets everything if it registers again.
         missing.extend(unacknowledged.iter().filter(|id| group.members.get(**id).is_some()));
         if group.sent.last().is_some_and(|it| it.number == sent.number) {

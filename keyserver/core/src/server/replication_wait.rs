@@ -4,7 +4,7 @@
 use std::collections::VecDeque;
 use std::time::{Duration, Instant};
 
-use crds::policy::GroupPolicy;
+use crds_base::policy::GroupPolicy;
 use gikev2::{Entropy, Transmit};
 
 use super::KeyServer;

@@ -3,11 +3,11 @@
 use std::collections::BTreeMap;
 use std::time::Instant;
 
-use crds::admin::status::{
+use crds_base::admin::status::{
     EvictedIdentity, GdoiStatus, GroupStatus, LastRekeyStatus, MemberActivity, MemberRow,
     RekeyCounts, RekeySaStatus, SigningKeyStatus, TrafficKeyState, TrafficKeyStatus,
 };
-use crds::policy::{GroupPolicy, RekeyTransport};
+use crds_base::policy::{GroupPolicy, RekeyTransport};
 
 use super::{KeyServer, Role};
 use crate::identity::MemberIdentity;

@@ -15,7 +15,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Range;
 use std::time::{Duration, Instant};
 
-use crds::policy::WithoutQuorum;
+use crds_base::policy::WithoutQuorum;
 use gikev2::Entropy;
 use gikev2::responder::{
     IkeSaHandle, RegistrationHandle, RegistrationRequest, RegistrationResponse,
@@ -150,8 +150,8 @@ impl DegradedMode {
             return None;
         }
         self.rejected_at.clear();
-        let (before, members) =
-            (std::mem::replace(&mut self.quorum, Quorum::Present), self.members.len());
+        let before = std::mem::replace(&mut self.quorum, Quorum::Present);
+        let members = self.members.len();
         (before == Quorum::Lost).then_some(AuditEvent::QuorumRestored { members })
     }
 

@@ -8,7 +8,7 @@
 
 use std::net::SocketAddr;
 
-use crds::policy::{GroupPolicy, SignatureAlgorithm};
+use crds_base::policy::{GroupPolicy, SignatureAlgorithm};
 use serde::{Deserialize, Serialize};
 
 use crate::error::CodecError;

@@ -5,7 +5,7 @@ mod rekeying;
 
 use std::collections::BTreeMap;
 
-use crds::policy::GroupPolicy;
+use crds_base::policy::GroupPolicy;
 use serde::{Deserialize, Serialize};
 
 use super::key_tree::GroupKeyTree;
@@ -102,7 +102,8 @@ impl Group {
     /// Returns `None` if the signature algorithm changes. In that case all members must re-register
     /// instead.
     pub fn announced_signing_key(&self) -> Option<&[u8]> {
-        let (current, next) = (self.signing_key.as_ref()?, self.next_signing_key.as_ref()?);
+        let current = self.signing_key.as_ref()?;
+        let next = self.next_signing_key.as_ref()?;
         (current.algorithm == next.algorithm).then_some(next.public_key.as_slice())
     }
 

@@ -60,7 +60,7 @@ impl Member {
     /// Returns whether the member might know the key that encrypts GDOI rekeys (the GDOI KEK).
     /// Removing the member from the LKH key tree does not revoke that key.
     pub fn may_know_gdoi_kek(&self) -> bool {
-        self.uses_gdoi() || (self.other_names).contains(&MemberIdentity::new_gdoi_capable_marker())
+        self.uses_gdoi() || self.other_names.contains(&MemberIdentity::new_gdoi_capable_marker())
     }
 }
 

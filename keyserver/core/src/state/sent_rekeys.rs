@@ -1,6 +1,6 @@
 //! Recent rekeys, which are kept so that a new primary can retransmit them.
 
-use crds::policy::RekeyTransport;
+use crds_base::policy::RekeyTransport;
 use gikev2::rekey::RESET_MESSAGE_ID;
 use serde::{Deserialize, Serialize};
 

@@ -2,7 +2,7 @@
 
 use std::collections::BTreeSet;
 
-use crds::policy::SignatureAlgorithm;
+use crds_base::policy::SignatureAlgorithm;
 use gikev2::crypto::digest::sha256;
 use serde::{Deserialize, Serialize};
 

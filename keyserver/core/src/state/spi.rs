@@ -117,7 +117,8 @@ impl SpiAllocator {
 /// Permutes a 32-bit value with an eight-round Feistel network. The permutation is not
 /// cryptographic, because SPIs are not secret.
 fn permute(value: u32, seed: &[u8; 16]) -> u32 {
-    let (mut left, mut right) = (value >> 16, value & 0xffff);
+    let mut left = value >> 16;
+    let mut right = value & 0xffff;
     for round in 0..8 {
         let key = u32::from(seed[2 * round]) << 8 | u32::from(seed[2 * round + 1]);
         let mut mixed = (right ^ key).wrapping_mul(0x9e37_79b1);

@@ -3,7 +3,7 @@
 
 use std::collections::BTreeMap;
 
-use crds::policy::{Action, Rule, SecurityAssociationPolicy};
+use crds_base::policy::{Action, Rule, SecurityAssociationPolicy};
 use serde::{Deserialize, Serialize};
 
 use super::command::NewTrafficKey;

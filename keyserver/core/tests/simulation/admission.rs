@@ -71,7 +71,8 @@ fn rejects_proposal_that_only_another_group_accepts() {
     assert_eq!(world.member(4).registrations, 0, "no group accepts member 4's proposal");
     // An IKE SA that was set up for the lenient group cannot be used to join the strict group
     // either.
-    let (now, mut parameters) = (world.now, world.member(3).parameters());
+    let now = world.now;
+    let mut parameters = world.member(3).parameters();
     parameters.group = gikev2::wire::Identification::from_group_id(1);
     let ike_sa = world.members.get_mut(&IpAddr::from([10, 1, 3, 2]));
     let initiator = ike_sa.and_then(|member| member.initiator.as_mut());

@@ -132,8 +132,10 @@ fn lost_acknowledgement_causes_one_retransmission() {
     policy.rekey.acknowledgement_timeout_ms = 10_000;
     world.put_policy(&policy).expect("accepted");
     world.join(1);
-    let (rekeys, acknowledgements) = (Rc::new(Cell::new(0)), Rc::new(Cell::new(0)));
-    let (sent, arrived) = (rekeys.clone(), acknowledgements.clone());
+    let rekeys = Rc::new(Cell::new(0));
+    let acknowledgements = Rc::new(Cell::new(0));
+    let sent = rekeys.clone();
+    let arrived = acknowledgements.clone();
     let mut lost = false;
     world.should_drop = Box::new(move |datagram| match datagram.payload.get(18) {
         Some(&GSA_REKEY) => {

@@ -31,7 +31,8 @@ fn departed_member_is_not_sent_rekeys_or_reported_as_unresponsive() {
     world.join(3);
     let gone = world.member(2);
     gone.online = false;
-    let (address, registration) = (gone.address, gone.registration_id.expect("registered"));
+    let address = gone.address;
+    let registration = gone.registration_id.expect("registered");
     let generation = world.status().generation;
     report_departed(&mut world, registration);
     let status = world.status();

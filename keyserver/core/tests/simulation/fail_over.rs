@@ -12,7 +12,8 @@ fn failover_needs_no_reregistration() {
     world.join(6);
     world.expects_traffic = true;
     for round in 0..20 {
-        let (old, new) = (round % 3, (round + 1) % 3);
+        let old = round % 3;
+        let new = (round + 1) % 3;
         world.kill(old);
         world.elect(Some(new));
         world.advance(Duration::from_millis(12_345));
@@ -109,7 +110,8 @@ fn former_primary_drops_uncommitted_admin_request() {
     world.expects_traffic = true;
     let group = GROUP.to_owned();
     world.commit_budget = 0;
-    let (now, request) = (world.now, AdminRequest::DeleteGroup { group });
+    let now = world.now;
+    let request = AdminRequest::DeleteGroup { group };
     let ticket = world.nodes[0]
         .server
         .handle_admin_request(now, request, &mut world.entropy)

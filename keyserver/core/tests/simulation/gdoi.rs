@@ -132,7 +132,8 @@ fn routers_acknowledge_all_rekeys_across_failovers() {
         policy.rekey.kek_lifetime_seconds = 60;
         let mut world = world(202, &policy, 2, 2);
         for round in 0..12 {
-            let (old, new) = (round % 3, (round + 1) % 3);
+            let old = round % 3;
+            let new = (round + 1) % 3;
             world.kill(old);
             world.elect(Some(new));
             world.advance(Duration::from_millis(12_345));
@@ -258,7 +259,8 @@ fn gdoi_settings_are_encoded_as_command_suffix() {
     };
     let mut without_gdoi = policy();
     without_gdoi.registration.gdoi = None;
-    let (with_gdoi, without_gdoi) = (command(policy()), command(without_gdoi));
+    let with_gdoi = command(policy());
+    let without_gdoi = command(without_gdoi);
     let encode = |command: &Command| command.encode().expect("a command");
     assert!(encode(&with_gdoi).starts_with(&encode(&without_gdoi)));
     assert_ne!(encode(&with_gdoi), encode(&without_gdoi));

@@ -232,7 +232,8 @@ fn audit_log_records_whether_member_left_over_unusable_policy() {
         let mut world = World::new(1, 14);
         world.put_policy(&policy()).expect("accepted");
         world.join(2);
-        let (now, mut entropy) = (world.now, test_support::SeededEntropy::new(99));
+        let now = world.now;
+        let mut entropy = test_support::SeededEntropy::new(99);
         let initiator = world.member(1).initiator.as_mut().expect("an IKE SA");
         let group = Identification::from_group_id(crate::world::GROUP_ID);
         assert!(initiator.leave_group(now, &group, policy_unusable, &mut entropy));
@@ -421,7 +422,8 @@ fn eviction_covers_all_names_in_certificate() {
     let admitted = |outcome: &Outcome| matches!(outcome, Outcome::Registered { .. });
     assert!(register_both_names(&mut world, 1).iter().all(admitted));
     assert!(admitted(&register(&mut world, 3)));
-    let (group, member) = (GROUP.to_owned(), "m-1".to_owned());
+    let group = GROUP.to_owned();
+    let member = "m-1".to_owned();
     let evict = AdminRequest::Evict { group: group.clone(), member: member.clone() };
     world.admin(evict).expect("evicted");
     assert_eq!(world.status().members, 1);

@@ -139,7 +139,8 @@ fn new_signing_key_activates_only_after_all_members_have_it() {
     world.expects_traffic = true;
     // Drop all rekeys to member 5 for a while.
     let blocked = Rc::new(Cell::new(true));
-    let (is_blocked, address) = (blocked.clone(), IpAddr::from([10, 1, 5, 2]));
+    let is_blocked = blocked.clone();
+    let address = IpAddr::from([10, 1, 5, 2]);
     world.should_drop = Box::new(move |datagram| {
         is_blocked.get() && datagram.remote.ip() == address && datagram.payload.get(18) == Some(&41)
     });

@@ -180,7 +180,8 @@ fn eviction_by_majority_applies_to_member_registered_with_minority() {
     world.reregister(2, 4);
     world.settle();
     assert_eq!(world.member(2).rejection, Some(RegistrationRejection::AuthorizationFailed));
-    let (now, request) = (world.now, evict("m-1.member.getvpn"));
+    let now = world.now;
+    let request = evict("m-1.member.getvpn");
     let result = world.nodes[3].server.handle_admin_request(now, request, &mut world.entropy);
     assert_eq!(result, Err(AdminError::NoQuorum));
 }

@@ -5,7 +5,6 @@ mod certificate_auth;
 mod entropy;
 mod events;
 mod group_policy;
-mod member;
 mod router;
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
@@ -27,12 +26,9 @@ use test_support::SeededEntropy;
 
 pub(crate) use certificate_auth::CertificateName;
 pub(crate) use entropy::{ed25519_key, rsa_key};
-pub(crate) use group_policy::{GROUP, GROUP_ID, multicast, policy};
-pub(crate) use member::Member;
+pub(crate) use group_policy::{GROUP, multicast, policy};
 pub(crate) use router::Router;
-
-/// The simulation's start time: 2026-07-01 00:00 UTC.
-pub(crate) const START_UNIX_MS: u64 = 1_782_864_000_000;
+pub(crate) use test_support::member::{GROUP_ID, Member, START_UNIX_MS, shared_key};
 
 /// A single pre-shared key for all members, so that only the group policy decides which members may
 /// join.
@@ -51,10 +47,6 @@ impl gdoi::responder::PreSharedKeys for SharedRouterPsk {
     fn key(&self, _: IpAddr) -> Option<&Secret> {
         Some(&self.0)
     }
-}
-
-pub(crate) fn shared_key() -> Secret {
-    Secret::from_slice(b"correct horse battery staple 0001")
 }
 
 pub(crate) struct Node {
@@ -246,7 +238,8 @@ impl World {
 
     /// Sends an admin request to the primary and waits for the response.
     pub(crate) fn admin(&mut self, request: AdminRequest) -> Result<AdminResponse, AdminError> {
-        let (leader, now) = (self.leader.expect("a primary"), self.now);
+        let leader = self.leader.expect("a primary");
+        let now = self.now;
         let ticket =
             self.nodes[leader].server.handle_admin_request(now, request, &mut self.entropy)?;
         for _ in 0..100 {

@@ -92,7 +92,8 @@ impl Client {
         request: PeerRequest,
         timeout: Duration,
     ) -> Result<PeerResponse, RPCError<Types>> {
-        let (peers, address) = (&self.network.peers, &self.node.raft_address);
+        let peers = &self.network.peers;
+        let address = &self.node.raft_address;
         let response = peers.call(address, channel, self.target, request, timeout);
         response.await.map_err(|error| self.to_rpc_error(action, error))
     }
@@ -148,7 +149,8 @@ impl RaftNetworkV2<Types> for Client {
         if !rpc.leadership_transfer {
             self.network.pre_vote_log.record_election(term);
         }
-        let (request, timeout) = (PeerRequest::Vote(rpc), option.soft_ttl());
+        let request = PeerRequest::Vote(rpc);
+        let timeout = option.soft_ttl();
         let deadline = runtime::clock::now() + timeout;
         let reply = self.call(RPCTypes::Vote, TrafficClass::Control, request, timeout);
         let response = match reply.await {
@@ -158,8 +160,7 @@ impl RaftNetworkV2<Types> for Client {
         };
         let vote_tracker = &self.network.vote_tracker;
         let vote = response.as_ref().map(read_vote).unwrap_or_default();
-        (vote_tracker.election)
-            .send_modify(|election| election.record_vote(term, self.target, vote));
+        vote_tracker.election.send_modify(|election| election.record_vote(term, self.target, vote));
         if vote.granted && !vote_tracker.may_count_vote(term, deadline).await {
             tracing::info!(term, "waiting for more key servers, so that the keys can be kept");
             return Err(self.to_rpc_error(RPCTypes::Vote, CallError::TimedOut(timeout)));
@@ -174,7 +175,8 @@ impl RaftNetworkV2<Types> for Client {
     ) -> Result<VoteResponse<Types>, RPCError<Types>> {
         let log = &self.network.pre_vote_log;
         log.record_pre_vote_request(self.target, &self.node);
-        let (request, timeout) = (PeerRequest::PreVote(rpc), option.soft_ttl());
+        let request = PeerRequest::PreVote(rpc);
+        let timeout = option.soft_ttl();
         let response = self.call(RPCTypes::Vote, TrafficClass::Control, request, timeout);
         let PeerResponse::PreVote(response) = response.await? else {
             return Err(build_unexpected_response_error());
@@ -206,7 +208,8 @@ impl RaftNetworkV2<Types> for Client {
                     data: CommandBytes::new(bytes.get(offset..end).unwrap_or_default().to_vec()),
                     last,
                 };
-                let (action, request) = (RPCTypes::InstallSnapshot, PeerRequest::Snapshot(chunk));
+                let action = RPCTypes::InstallSnapshot;
+                let request = PeerRequest::Snapshot(chunk);
                 let response =
                     self.call(action, TrafficClass::Snapshot, request, SNAPSHOT_CHUNK_TIMEOUT);
                 match response.await? {
@@ -227,7 +230,8 @@ impl RaftNetworkV2<Types> for Client {
         request: TransferLeaderRequest<Types>,
         option: RPCOption,
     ) -> Result<TransferLeaderResponse<Types>, RPCError<Types>> {
-        let (request, timeout) = (PeerRequest::TransferLeader(request), option.soft_ttl());
+        let request = PeerRequest::TransferLeader(request);
+        let timeout = option.soft_ttl();
         let response = self.call(RPCTypes::TransferLeader, TrafficClass::Control, request, timeout);
         match response.await? {
             PeerResponse::TransferLeader(response) => Ok(response),

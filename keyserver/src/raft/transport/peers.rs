@@ -148,7 +148,8 @@ impl PeerPool {
         let mut connections = lock(&self.0.connections);
         let connection = connections.entry((address.to_owned(), channel)).or_insert_with(|| {
             let resolver = Resolver::new(address, self.peer_addresses());
-            let (tls, renewed) = (self.0.tls.clone(), self.0.renewed.clone());
+            let tls = self.0.tls.clone();
+            let renewed = self.0.renewed.clone();
             let counter = self.0.traffic.get_or_create_counter(address);
             PersistentConnection::start(address, channel, resolver, tls, renewed, counter)
         });

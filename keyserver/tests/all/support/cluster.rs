@@ -1,103 +1,25 @@
 //! An in-process Raft cluster on loopback, with certificates from a test CA.
 
 use std::net::{IpAddr, Ipv4Addr, SocketAddr, TcpListener};
-use std::path::{Path, PathBuf};
+use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::Duration;
 
+use key_servers::ca::TestCa;
+use key_servers::ports::Ports;
+use key_servers::waiting::{TEST_TIMEOUT, wait_until};
 use keyserver::raft::{
     ConfiguredKeyServers, Consensus, ConsensusSettings, InitialMember, RaftTiming, Role,
 };
 use keyserver::raft_types::{CommandBytes, KeyServerNode, SigningKeyFingerprints};
 use prometheus_client::metrics::counter::Counter;
-use rcgen::{
-    BasicConstraints, CertificateParams, DistinguishedName, DnType, ExtendedKeyUsagePurpose, IsCa,
-    Issuer, KeyPair,
-};
 use runtime::tls::TlsFiles;
 use rustls::{ClientConfig, ServerConfig};
 use tokio::sync::watch;
 
-use super::ports::Ports;
-use super::waiting::{TEST_TIMEOUT, wait_until};
+pub(crate) use key_servers::RELAXED_TIMING;
+
 use super::{Journal, open};
-
-/// Raft timing under which leadership changes only when a test causes it.
-///
-/// A primary that stalls for the maximum election timeout considers its quorum lost, so that
-/// timeout exceeds the stalls of a busy host. As a result, an election starts no sooner than eleven
-/// seconds after a primary dies.
-pub(crate) const RELAXED_TIMING: RaftTiming = RaftTiming {
-    heartbeat: Duration::from_millis(250),
-    election_minimum: Duration::from_secs(5),
-    election_maximum: Duration::from_secs(6),
-    voter_replacement: Duration::from_secs(30),
-    connection_lifetime: Duration::from_secs(86_400),
-};
-
-/// A certificate authority for one test.
-pub(crate) struct TestCa {
-    directory: PathBuf,
-    issuer: Issuer<'static, KeyPair>,
-}
-
-impl TestCa {
-    /// Creates a CA that writes its files to `directory`.
-    pub(crate) fn new(directory: &Path) -> Self {
-        let key = KeyPair::generate().expect("key");
-        let mut params = CertificateParams::new(Vec::new()).expect("parameters");
-        params.is_ca = IsCa::Ca(BasicConstraints::Unconstrained);
-        let certificate = params.self_signed(&key).expect("certificate");
-        std::fs::create_dir_all(directory).expect("directory");
-        std::fs::write(directory.join("ca.pem"), certificate.pem()).expect("written");
-        Self { directory: directory.to_owned(), issuer: Issuer::new(params, key) }
-    }
-
-    /// Issues a certificate for 127.0.0.1, `localhost` and `name`, valid for one day.
-    pub(crate) fn issue(&self, name: &str) -> TlsFiles {
-        self.issue_with_validity(name, Duration::from_secs(86_400))
-    }
-
-    /// Issues a certificate that expires after `validity`, with a resolution of one second.
-    pub(crate) fn issue_with_validity(&self, name: &str, validity: Duration) -> TlsFiles {
-        let names = ["127.0.0.1", "localhost", name].map(str::to_owned);
-        let mut params = CertificateParams::new(names).expect("parameters");
-        params.not_after =
-            rcgen::date_time_ymd(1970, 1, 1) + runtime::clock::since_epoch() + validity;
-        self.sign(name, &params)
-    }
-
-    /// Issues a client-only certificate, like an administrator's.
-    pub(crate) fn issue_for_client(&self, name: &str) -> TlsFiles {
-        let mut params = CertificateParams::new(Vec::new()).expect("parameters");
-        params.extended_key_usages = vec![ExtendedKeyUsagePurpose::ClientAuth];
-        self.sign(name, &params)
-    }
-
-    /// Issues a client certificate whose subject has these attributes, in the order of
-    /// `openssl req -subj`.
-    pub(crate) fn issue_with_subject(&self, name: &str, subject: [(DnType, &str); 3]) -> TlsFiles {
-        let mut params = CertificateParams::new(Vec::new()).expect("parameters");
-        params.distinguished_name = DistinguishedName::new();
-        for (kind, value) in subject {
-            params.distinguished_name.push(kind, value);
-        }
-        params.extended_key_usages = vec![ExtendedKeyUsagePurpose::ClientAuth];
-        self.sign(name, &params)
-    }
-
-    fn sign(&self, name: &str, params: &CertificateParams) -> TlsFiles {
-        let key = KeyPair::generate().expect("key");
-        let certificate = params.signed_by(&key, &self.issuer).expect("certificate");
-        let (pem, secret) = (
-            self.directory.join(format!("{name}.pem")),
-            self.directory.join(format!("{name}.key")),
-        );
-        std::fs::write(&pem, certificate.pem()).expect("written");
-        std::fs::write(&secret, key.serialize_pem()).expect("written");
-        TlsFiles { certificate: pem, key: secret, trust: self.directory.join("ca.pem") }
-    }
-}
 
 /// One running key server.
 pub(crate) struct Node {
@@ -258,7 +180,8 @@ impl Cluster {
     pub(crate) async fn spawn_with_tls(&self, index: usize, files: &TlsFiles) -> Node {
         let journal = Journal::default();
         let (roster, current) = watch::channel(self.roster(index));
-        let (rejected, renewed) = (Counter::default(), Counter::default());
+        let rejected = Counter::default();
+        let renewed = Counter::default();
         let (server, server_tls) = watch::channel(server_tls(files));
         let (client, client_tls) = watch::channel(client_tls(files));
         let settings = ConsensusSettings {

@@ -5,17 +5,19 @@
 
 use crds::feed::DroppedFlow;
 use crds::member_report::{DropSourceReport, Report};
+use crds::v1alpha1::Severity;
+use operator_core::health::Recorder;
 use operator_core::objects::list_utils::{counted, join_truncated};
 use operator_core::traffic::drops::{DropKind, Level, find_outbound_fault};
 
-use super::finding::{FindingRecorder, Severity};
+use crate::cluster::table::format_duration;
 
 /// Name prefix of the firewall's counters for unencrypted packets of protected flows.
 const PLAINTEXT_COUNTER_PREFIX: &str = "clear_";
 
-/// How long a source address is reported after it last sent an unencrypted packet.
-const RECENT_PLAINTEXT_WINDOW_SECONDS: u64 = 600;
-/// How long such a source address is a problem.
+/// How long drops are reported after the last one.
+const RECENT_DROP_WINDOW_SECONDS: u64 = 600;
+/// How long the source of an unencrypted packet is a problem.
 const ACTIVE_PLAINTEXT_WINDOW_SECONDS: u64 = 60;
 /// How long a failed flow of the pod is a problem. Its client may wait before it tries again.
 const FAILED_FLOW_WINDOW_SECONDS: u64 = 30;
@@ -38,7 +40,7 @@ pub(super) fn check(
     report: &Report,
     later: Option<&Report>,
     lists_senders: bool,
-    recorder: &mut FindingRecorder<'_>,
+    recorder: &mut Recorder<'_>,
 ) {
     let latest = later.unwrap_or(report);
     for (kind, count) in list_drops(report) {
@@ -63,20 +65,26 @@ pub(super) fn check(
                 continue;
             };
             is_current = age <= ACTIVE_PLAINTEXT_WINDOW_SECONDS;
-            let senders = Vec::from_iter(senders.into_iter().map(describe_sender));
+            let senders: Vec<_> = senders.into_iter().map(describe_sender).collect();
             peers = Some(format!("from {}", senders.join(", ")));
         }
         message.extend(peers.map(|peers| format!(", most recently {peers}")));
+        let age = flows().map(|flow| flow.last_seen_seconds).min().filter(|_| !is_current);
+        if age > Some(RECENT_DROP_WINDOW_SECONDS) {
+            continue;
+        }
+        message
+            .extend(age.map(|age| format!("; the last one {} ago", format_duration(age * 1000))));
         match (kind.level, is_current) {
             (Level::Fault, true) => recorder.add_warning(label, &message, kind.remedy),
             (Level::Fault, false) => add_past_drops(recorder, label, &message),
             (Level::Transient, false) => {}
-            _ => recorder.add(Severity::Note, label, &message, kind.remedy),
+            _ => _ = recorder.add(Severity::Note, label, &message, kind.remedy),
         }
     }
 }
 
-fn add_past_drops(recorder: &mut FindingRecorder<'_>, reason: &str, message: &str) {
+fn add_past_drops(recorder: &mut Recorder<'_>, reason: &str, message: &str) {
     let message = format!("{message}; none were dropped during this check");
     let remedy = "nothing, unless traffic still fails; then run this command while it fails";
     recorder.add(Severity::Note, reason, &message, remedy);
@@ -85,14 +93,13 @@ fn add_past_drops(recorder: &mut FindingRecorder<'_>, reason: &str, message: &st
 fn recent_plaintext_senders(report: &Report) -> Vec<&DropSourceReport> {
     let senders = report.groups.iter().flat_map(|group| &group.last_offenders);
     senders
-        .filter(|it| {
-            it.reason == "clear" && it.last_seen_seconds <= RECENT_PLAINTEXT_WINDOW_SECONDS
-        })
+        .filter(|it| it.reason == "clear" && it.last_seen_seconds <= RECENT_DROP_WINDOW_SECONDS)
         .collect()
 }
 
 fn describe_sender(sender: &DropSourceReport) -> String {
-    let (address, age) = (&sender.source, sender.last_seen_seconds);
+    let address = &sender.source;
+    let age = sender.last_seen_seconds;
     match &sender.source_name {
         Some(name) => format!("{name} ({address}) {age} s ago"),
         None => format!("{address} {age} s ago"),

@@ -1,10 +1,12 @@
 //! Checks that key servers respond and have a quorum.
 
 use crds::admin::status::ServerRole;
+use crds::v1alpha1::Problem;
+use operator_core::health::Recorder;
 use serde::Deserialize;
 use serde_json::Value;
 
-use super::finding::{Finding, FindingRecorder};
+use super::resource::build_parse_failure;
 
 /// The key server status fields that the diagnosis needs. Parsed from the output of
 /// [`crate::cluster::resources::fetch_key_server_rows`].
@@ -27,7 +29,7 @@ enum KeyServerQueryResult {
     },
 }
 
-pub(super) fn check(row: &Value, findings: &mut Vec<Finding>) {
+pub(super) fn check(row: &Value, findings: &mut Vec<Problem>) {
     match KeyServerQueryResult::deserialize(row) {
         // Ignore permission errors, because they say nothing about the group's health.
         Ok(KeyServerQueryResult::Failed { forbidden: true, .. }) => {}
@@ -43,10 +45,10 @@ pub(super) fn check(row: &Value, findings: &mut Vec<Finding>) {
                     "`kubectl describe pods -l getvpn.dev/role=key-server` shows why a key server does not start",
                 ),
             };
-            FindingRecorder::new(kind, &name, findings).add_error("NoAnswer", &error, remedy);
+            Recorder::new(kind, &name, findings).add_error("NoAnswer", &error, remedy);
         }
         Ok(KeyServerQueryResult::Responded { name, role, reachable }) => {
-            let mut recorder = FindingRecorder::new("Pod", &name, findings);
+            let mut recorder = Recorder::new("Pod", &name, findings);
             if role == ServerRole::NoQuorum {
                 let message = "the key server cannot reach a quorum, so it creates no keys";
                 recorder.add_error("NoQuorum", message, "see docs/how-to/runbooks/no-primary.md");
@@ -61,8 +63,7 @@ pub(super) fn check(row: &Value, findings: &mut Vec<Finding>) {
         }
         Err(error) => {
             let name = row["name"].as_str().unwrap_or_default();
-            FindingRecorder::new("Pod", name, findings)
-                .add_parse_failure("the key server's status", &error);
+            findings.push(build_parse_failure("Pod", name, "the key server's status", &error));
         }
     }
 }

@@ -1,34 +1,49 @@
 //! Checks each member's status report for missing firewall rules, missing keys and dropped packets.
 
 use crds::member_report::Report;
+use crds::v1alpha1::Problem;
+use operator_core::health::{CUT_OFF_REMEDY, Recorder};
+use operator_core::member_status::REASON_POD_CUT_OFF;
 use operator_core::objects::list_utils::{array_items, counted};
-use operator_core::resources::group_member::status::REASON_POD_CUT_OFF;
 use serde::Deserialize;
 
-use super::conditions::CUT_OFF_REMEDY;
 use super::drops;
-use super::finding::{Finding, FindingRecorder};
+use super::resource::build_parse_failure;
 use super::snapshot::NamespaceSnapshot;
 
 /// How long a member may be without the feed before that is reported. It loses the feed for a few
 /// seconds whenever the operator's leader changes.
 const MAX_FEED_STALE_SECONDS: u64 = 30;
 
+/// Time in which the member of a new pod gets its keys.
+const START_SECONDS: i64 = 15;
+
 /// Checks all members and returns the reports that could be parsed, each with its pod's name.
 pub(super) fn check<'a>(
     snapshot: &'a NamespaceSnapshot,
-    findings: &mut Vec<Finding>,
+    findings: &mut Vec<Problem>,
 ) -> Vec<(&'a str, Report)> {
-    for (pod, error) in &snapshot.unreachable_members {
+    // The operator reports a pod that does not get past its start.
+    let is_in_transition = |name: &str| {
+        let mut pods = snapshot.pods.iter().map(|pod| &pod.metadata);
+        pods.find(|pod| pod.name.as_deref() == Some(name)).is_some_and(|pod| {
+            let created = pod.creation_timestamp.as_ref();
+            pod.deletion_timestamp.is_some()
+                || created.is_some_and(|time| snapshot.now - time.0.as_second() < START_SECONDS)
+        })
+    };
+    for (pod, error) in
+        snapshot.unreachable_members.iter().filter(|(pod, _)| !is_in_transition(pod))
+    {
         let message = format!("querying the member's status failed: {error}");
         let remedy = format!(
             "check that the pod's node is up (`kubectl describe pod {pod}`), and then `kubectl getvpn logs {pod}`"
         );
-        FindingRecorder::new("Pod", pod, findings).add_warning("SidecarSilent", &message, &remedy);
+        Recorder::new("Pod", pod, findings).add_warning("SidecarSilent", &message, &remedy);
     }
     let mut reports = Vec::new();
     for (pod, json) in &snapshot.members {
-        let mut recorder = FindingRecorder::new("Pod", pod, findings);
+        let mut recorder = Recorder::new("Pod", pod, findings);
         match Report::deserialize(json) {
             Ok(report) => {
                 // A member lists the senders of dropped packets in `lastOffenders`. The diagnosis
@@ -37,19 +52,24 @@ pub(super) fn check<'a>(
                 // two cases.
                 let lists_senders =
                     array_items(&json["groups"]).any(|group| group["lastOffenders"].is_array());
-                check_report(&report, &mut recorder);
+                let has_failed = report.groups.iter().any(|group| group.last_error.is_some());
+                if has_failed || !is_in_transition(pod) {
+                    check_report(&report, &mut recorder);
+                }
                 let later = snapshot.later_reports.get(pod);
                 let later = later.and_then(|json| Report::deserialize(json).ok());
                 drops::check(&report, later.as_ref(), lists_senders, &mut recorder);
                 reports.push((pod.as_str(), report));
             }
-            Err(error) => recorder.add_parse_failure("the member's report", &error),
+            Err(error) => {
+                findings.push(build_parse_failure("Pod", pod, "the member's report", &error))
+            }
         }
     }
     reports
 }
 
-fn check_report(report: &Report, recorder: &mut FindingRecorder<'_>) {
+fn check_report(report: &Report, recorder: &mut Recorder<'_>) {
     let firewall = &report.guard;
     if !firewall.installed {
         let message = "the member's firewall rules are not installed";
@@ -78,7 +98,7 @@ fn check_report(report: &Report, recorder: &mut FindingRecorder<'_>) {
         let message = format!(
             "{} not encrypted because a Permit rule matches the destination but none matches the source: {}",
             counted(count, "packet was", "packets were"),
-            Vec::from_iter(examples).join(", ")
+            examples.collect::<Vec<_>>().join(", ")
         );
         let remedy = "if NAT is applied before the member, permit the translated addresses; if these packets may stay unencrypted, add a Deny rule";
         recorder.add_warning("UnmatchedSource", &message, remedy);

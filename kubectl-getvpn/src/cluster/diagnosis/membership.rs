@@ -4,17 +4,18 @@
 use std::collections::BTreeMap;
 
 use crds::v1alpha1::GroupMember;
+use crds::v1alpha1::Problem;
 use kube::ResourceExt;
+use operator_core::health::Recorder;
+use operator_core::member_status::REASON_NO_SIDECAR;
 use operator_core::objects::labels;
 use operator_core::objects::list_utils::counted;
-use operator_core::pods::namespace_protection::DEFAULT_GROUP_MEMBER_NAME;
 use operator_core::resources::group_member::pods::{is_orphaned, uninjected_pod_names};
 use operator_core::resources::pod_selection::{SelectorIndex, injected_member_names};
 
-use super::finding::{Finding, FindingRecorder};
 use super::snapshot::NamespaceSnapshot;
 
-pub(super) fn check(snapshot: &NamespaceSnapshot, findings: &mut Vec<Finding>) {
+pub(super) fn check(snapshot: &NamespaceSnapshot, findings: &mut Vec<Problem>) {
     let members: Option<Vec<GroupMember>> = snapshot
         .resources
         .iter()
@@ -28,25 +29,20 @@ pub(super) fn check(snapshot: &NamespaceSnapshot, findings: &mut Vec<Finding>) {
         return;
     };
     let selectors = SelectorIndex::new(&members);
-    if snapshot.has_protect_label && selectors.get(DEFAULT_GROUP_MEMBER_NAME).is_none() {
-        let message = "the namespace is labelled for protection but this GroupMember is missing, so new pods are rejected";
-        let remedy = "`kubectl get events --field-selector reason=NotProtected` names the missing prerequisite";
-        FindingRecorder::new("GroupMember", DEFAULT_GROUP_MEMBER_NAME, findings).add_error(
-            "NotProtected",
-            message,
-            remedy,
-        );
-    }
     check_orphaned_pods(snapshot, &selectors, findings);
-    let uninjected = (snapshot.other_pods.iter())
+    let uninjected = snapshot
+        .other_pods
+        .iter()
         .filter(|pod| labels::annotation(pod, labels::INJECTED_ANNOTATION).is_none());
     for member in &members {
         let name = member.name_any();
-        let conditions = || member.status.iter().flat_map(|status| &status.conditions);
+        let mut conditions = member.status.iter().flat_map(|status| &status.conditions);
+        if conditions.any(|condition| condition.reason == REASON_NO_SIDECAR) {
+            continue;
+        }
         let pods: Vec<String> = uninjected_pod_names(uninjected.clone(), &name, &selectors)
             .into_iter()
             .map(|pod| format!("`{pod}`"))
-            .filter(|pod| !conditions().any(|condition| condition.message.contains(pod)))
             .collect();
         if !pods.is_empty() {
             let message = format!(
@@ -59,8 +55,8 @@ pub(super) fn check(snapshot: &NamespaceSnapshot, findings: &mut Vec<Finding>) {
                 labels::NAMESPACE_INJECTION_LABEL,
                 labels::INJECTION_ENABLED
             );
-            FindingRecorder::new("GroupMember", &name, findings).add_error(
-                "NoSidecar",
+            Recorder::new("GroupMember", &name, findings).add_error(
+                REASON_NO_SIDECAR,
                 &message,
                 &remedy,
             );
@@ -73,7 +69,7 @@ pub(super) fn check(snapshot: &NamespaceSnapshot, findings: &mut Vec<Finding>) {
 fn check_orphaned_pods(
     snapshot: &NamespaceSnapshot,
     members: &SelectorIndex<'_>,
-    findings: &mut Vec<Finding>,
+    findings: &mut Vec<Problem>,
 ) {
     let mut orphans: BTreeMap<String, Vec<String>> = BTreeMap::new();
     let pods = snapshot.pods.iter();
@@ -90,7 +86,7 @@ fn check_orphaned_pods(
             pods.join(", ")
         );
         let remedy = "create a GroupMember of any name that selects them, or they lose access to Services whose pods change. To remove them from the group instead, restart them (`kubectl rollout restart`) or, with `placement: Node`, label them `getvpn.dev/inject=disabled`; their traffic is then unencrypted. Afterwards run `kubectl getvpn rekey GROUP --replace`";
-        FindingRecorder::new("GroupMember", &member, findings).add_error(
+        Recorder::new("GroupMember", &member, findings).add_error(
             "GroupMemberGone",
             &message,
             remedy,
@@ -107,15 +103,15 @@ mod tests {
     use super::super::{Resource, diagnose};
     use super::*;
 
-    /// Returns a GroupMember that selects `app: NAME` and has `message` in its Ready condition.
-    fn member(name: &str, message: &str) -> Resource {
+    /// Returns a GroupMember that selects `app: NAME` and has `reason` in its Ready condition.
+    fn member(name: &str, reason: &str) -> Resource {
         resource(json!({
             "apiVersion": "getvpn.dev/v1alpha1",
             "kind": "GroupMember",
             "metadata": {"name": name},
             "spec": {"groupRef": {"name": "wan"}, "podSelector": {"matchLabels": {"app": name}}},
             "status": {"conditions": [{
-                "type": "Ready", "status": "True", "reason": "Ready", "message": message,
+                "type": "Ready", "status": "True", "reason": reason, "message": "",
                 "lastTransitionTime": "2026-01-01T00:00:00Z",
             }]},
         }))
@@ -166,16 +162,16 @@ mod tests {
 
     #[test]
     fn a_pod_that_should_have_a_sidecar_and_has_none_is_found_without_the_operator() {
-        let check_with = |message: &str, extra_labels: &Value| {
+        let check_with = |reason: &str, extra_labels: &Value| {
             let pod: ObjectMeta =
                 serde_json::from_value(metadata("web-0", "web", extra_labels)).expect("metadata");
             summarize(&NamespaceSnapshot {
-                resources: vec![member("web", message)],
+                resources: vec![member("web", reason)],
                 other_pods: vec![pod],
                 ..NamespaceSnapshot::default()
             })
         };
-        let findings = check_with("every pod is healthy", &json!({}));
+        let findings = check_with("Ready", &json!({}));
         assert_eq!(findings.len(), 1, "{findings:?}");
         assert_eq!(
             (findings[0].0.as_str(), findings[0].1.as_str()),
@@ -183,7 +179,7 @@ mod tests {
         );
         assert!(findings[0].2.contains("`web-0`"), "{findings:?}");
         assert_eq!(
-            check_with("1 pod has no member: `web-0`", &json!({})),
+            check_with(REASON_NO_SIDECAR, &json!({})),
             [],
             "already reported by the operator"
         );

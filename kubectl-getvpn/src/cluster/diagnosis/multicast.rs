@@ -4,10 +4,10 @@
 //! The check uses the members' status reports, because multicast rekeys are not acknowledged.
 
 use crds::member_report::{GroupReport, Report};
+use crds::v1alpha1::Problem;
 use crds::v1alpha1::{GetVpnGroup, RekeyTransport};
 use kube::ResourceExt;
-
-use super::finding::{Finding, FindingRecorder};
+use operator_core::health::Recorder;
 
 /// Maximum expected difference between the arrival times of one multicast rekey at two members.
 const MAX_REKEY_ARRIVAL_SKEW_SECONDS: f64 = 60.0;
@@ -15,7 +15,7 @@ const MAX_REKEY_ARRIVAL_SKEW_SECONDS: f64 = 60.0;
 /// this many times without accepting any rekey.
 const REGISTRATIONS_WITHOUT_REKEY_THRESHOLD: u64 = 3;
 
-pub(super) fn check(group: &GetVpnGroup, reports: &[(&str, Report)], findings: &mut Vec<Finding>) {
+pub(super) fn check(group: &GetVpnGroup, reports: &[(&str, Report)], findings: &mut Vec<Problem>) {
     let rekey = &group.spec.rekey;
     if rekey.transport != RekeyTransport::Multicast {
         return;
@@ -48,13 +48,14 @@ pub(super) fn check(group: &GetVpnGroup, reports: &[(&str, Report)], findings: &
         )
     };
     for pod in &unreached {
-        FindingRecorder::new("Pod", pod, findings).add_warning("NoMulticast", &message, &remedy);
+        Recorder::new("Pod", pod, findings).add_warning("NoMulticast", &message, &remedy);
     }
     if is_majority {
-        let (unreached, total) = (unreached.len(), members.len());
+        let unreached = unreached.len();
+        let total = members.len();
         let message = format!("multicast rekeys do not reach {unreached} of {total} members");
         let remedy = "set `rekey.transport: Unicast`";
-        FindingRecorder::new("GetVpnGroup", &group.name_any(), findings).add_warning(
+        Recorder::new("GetVpnGroup", &group.name_any(), findings).add_warning(
             "FewHearMulticast",
             &message,
             remedy,

@@ -1,13 +1,15 @@
 //! Reports the nodes that are not ready and have members or key servers.
 
+use crds::v1alpha1::Problem;
 use kube::ResourceExt;
-use operator_core::resources::group_member::pods::{REASON_NODE_NOT_READY, is_finished};
+use operator_core::health::Recorder;
+use operator_core::resources::group_member::pods::is_finished;
+use operator_core::workload::REASON_NODE_NOT_READY;
 
-use super::finding::{Finding, FindingRecorder};
 use super::snapshot::NamespaceSnapshot;
 
 /// Reports each such node, and removes the findings about its pods, which are only symptoms.
-pub(super) fn check(snapshot: &NamespaceSnapshot, findings: &mut Vec<Finding>) {
+pub(super) fn check(snapshot: &NamespaceSnapshot, findings: &mut Vec<Problem>) {
     for node in &snapshot.unready_nodes {
         let pods = snapshot.pods.iter().filter(|pod| {
             let spec = pod.spec.as_ref();
@@ -27,10 +29,6 @@ pub(super) fn check(snapshot: &NamespaceSnapshot, findings: &mut Vec<Finding>) {
         let remedy = format!(
             "`kubectl describe node {node}` shows the cause; if the node is off and will not return, delete it so that its pods are replaced"
         );
-        FindingRecorder::new("Node", node, findings).add_error(
-            REASON_NODE_NOT_READY,
-            &message,
-            &remedy,
-        );
+        Recorder::new("Node", node, findings).add_error(REASON_NODE_NOT_READY, &message, &remedy);
     }
 }

@@ -1,17 +1,15 @@
 //! Checks that a running operator watches the namespace. Otherwise status conditions become stale
 //! and new pods get no sidecar.
 
+use crds::v1alpha1::{Problem, Severity};
 use k8s_openapi::api::coordination::v1::Lease;
 use k8s_openapi::api::core::v1::Pod;
 use kube::ResourceExt;
-
-use super::finding::{Finding, Severity};
+use operator_core::health::MAX_CLOCK_SKEW_SECONDS;
 
 /// Reason of the finding that the running operators watch only other namespaces.
 pub const REASON_NOT_WATCHED: &str = "NotWatched";
 
-/// Tolerated clock skew between this machine and the cluster.
-const MAX_CLOCK_SKEW_SECONDS: i64 = 60;
 /// The flag and the environment variable that restrict an operator to some namespaces.
 const WATCH_NAMESPACE_FLAG_AND_ENV: (&str, &str) = ("--watch-namespace", "GETVPN_WATCH_NAMESPACES");
 
@@ -27,17 +25,18 @@ pub struct OperatorObjects {
 impl OperatorObjects {
     /// Returns a finding if no operator manages `namespace`. `now` is the Unix time in seconds.
     /// Pods and Leases that cannot be listed are assumed to be healthy.
-    pub fn check(&self, namespace: &str, now: i64) -> Option<Finding> {
+    pub fn check(&self, namespace: &str, now: i64) -> Option<Problem> {
         let error = |reason: &str, message: String, remedy: &str| {
-            Some(Finding {
-                severity: Severity::Error,
-                object: format!("Namespace/{namespace}"),
-                reason: reason.to_owned(),
-                message: format!(
-                    "{message}: conditions may be stale, and new pods may start without a member, unencrypted"
-                ),
-                remedy: remedy.to_owned(),
-            })
+            let message = format!(
+                "{message}: conditions may be stale, and new pods may start without a member, unencrypted"
+            );
+            Some(Problem::new(
+                Severity::Error,
+                format!("Namespace/{namespace}"),
+                reason,
+                message,
+                remedy,
+            ))
         };
         let leases = self.leases.as_deref().unwrap_or_default();
         let renewed = leases.iter().any(|lease| is_lease_held(lease, now));
@@ -64,7 +63,8 @@ impl OperatorObjects {
             }
         }
         let lease = leases.first().filter(|_| !renewed)?;
-        let (lease_namespace, name) = (lease.namespace().unwrap_or_default(), lease.name_any());
+        let lease_namespace = lease.namespace().unwrap_or_default();
+        let name = lease.name_any();
         error(
             "OperatorStopped",
             format!(

@@ -1,17 +1,18 @@
 //! Checks for pods that cannot be scheduled, that wait for a volume, or whose containers cannot start.
 
+use crds::v1alpha1::Problem;
 use k8s_openapi::api::core::v1::Pod;
 use kube::ResourceExt;
+use operator_core::health::Recorder;
 
-use super::finding::{Finding, FindingRecorder};
 use super::snapshot::PendingVolume;
 
-pub(super) fn check(pod: &Pod, pending_volumes: &[PendingVolume], findings: &mut Vec<Finding>) {
+pub(super) fn check(pod: &Pod, pending_volumes: &[PendingVolume], findings: &mut Vec<Problem>) {
     let Some(status) = &pod.status else {
         return;
     };
     let name = pod.name_any();
-    let mut recorder = FindingRecorder::new("Pod", &name, findings);
+    let mut recorder = Recorder::new("Pod", &name, findings);
     for container in
         status.init_container_statuses.iter().chain(&status.container_statuses).flatten()
     {
@@ -51,14 +52,14 @@ pub(super) fn check(pod: &Pod, pending_volumes: &[PendingVolume], findings: &mut
     }
 }
 
-fn report_pending_volume(volume: &PendingVolume, findings: &mut Vec<Finding>) {
+fn report_pending_volume(volume: &PendingVolume, findings: &mut Vec<Problem>) {
     let mut message =
         format!("key server `{}` cannot start until this claim has a volume", volume.pod);
     if let Some(cause) = &volume.cause {
         message = format!("{message}: {cause}");
     }
     let remedy = "check that the claim's StorageClass exists (`kubectl get storageclass`) and that its provisioner is running";
-    FindingRecorder::new("PersistentVolumeClaim", &volume.claim, findings).add_error(
+    Recorder::new("PersistentVolumeClaim", &volume.claim, findings).add_error(
         "VolumePending",
         &message,
         remedy,

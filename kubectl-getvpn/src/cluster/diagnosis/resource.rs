@@ -1,7 +1,8 @@
 //! Custom resources, parsed individually so that one invalid object cannot fail a diagnosis.
 
-use crds::v1alpha1::{GetVpnGroup, GroupMember, SecurityAssociation};
+use crds::v1alpha1::{GetVpnGroup, GroupMember, Problem, SecurityAssociation, Severity};
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::Condition;
+use operator_core::health;
 use serde::de::Error;
 use serde::{Deserialize, Serialize};
 use serde_json::Value;
@@ -65,6 +66,19 @@ impl Resource {
         }
     }
 
+    /// Returns what the operator has found, or that the resource is invalid.
+    pub(super) fn list_problems(&self, now: i64) -> Vec<Problem> {
+        let (kind, name) = (self.kind(), self.name());
+        match &self.parsed {
+            Ok(ParsedResource::Group(group)) => health::read(&**group, now),
+            Ok(ParsedResource::Member(member)) => health::read(&**member, now),
+            Ok(ParsedResource::Association(_)) => {
+                health::list_stated_problems(kind, name, self.conditions().unwrap_or_default())
+            }
+            Err(error) => vec![build_parse_failure(kind, name, "the resource", error)],
+        }
+    }
+
     /// Returns the status conditions, or the parse error of an invalid resource.
     pub fn conditions(&self) -> Result<&[Condition], &serde_json::Error> {
         let conditions = match self.parsed.as_ref()? {
@@ -85,4 +99,20 @@ impl Resource {
             self.as_member().and_then(|member| member.spec.group_ref.namespace.as_ref());
         shared.into_iter().flatten().chain(referenced).map(String::as_str)
     }
+}
+
+/// Says that checks were skipped because `input` could not be parsed.
+pub(super) fn build_parse_failure(
+    kind: &str,
+    name: &str,
+    input: &str,
+    error: &serde_json::Error,
+) -> Problem {
+    Problem::new(
+        Severity::Warning,
+        format!("{kind}/{name}"),
+        "ParseFailed",
+        format!("cannot parse {input}, so the checks that need it were skipped: {error}"),
+        "use the same release of this plugin as of the operator and the members; see `kubectl getvpn version`",
+    )
 }

@@ -2,11 +2,11 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
+use crds::v1alpha1::Problem;
 use k8s_openapi::api::core::v1::Pod;
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::ObjectMeta;
 use serde_json::Value;
 
-use super::finding::Finding;
 use super::resource::Resource;
 
 /// The state collected from one namespace.
@@ -15,6 +15,11 @@ use super::resource::Resource;
 /// them unchanged. The checks parse this JSON and report any parse error.
 #[derive(Debug, Default)]
 pub struct NamespaceSnapshot {
+    pub name: String,
+    /// Whether the user has asked about this namespace, and not about all or a related one.
+    pub is_requested: bool,
+    /// When the state was read, in Unix seconds.
+    pub now: i64,
     /// GetVpnGroups, SecurityAssociations and GroupMembers.
     pub resources: Vec<Resource>,
     /// Key server pods and member pods.
@@ -23,16 +28,17 @@ pub struct NamespaceSnapshot {
     pub other_pods: Vec<ObjectMeta>,
     /// Pod template labels of the namespace's Deployments, StatefulSets and CronJobs.
     pub template_labels: Vec<BTreeMap<String, String>>,
-    /// Failures to create key server pods, as pairs of StatefulSet name and API server error.
-    pub create_failures: Vec<(String, String)>,
+    /// The node agents, in the operator's namespace.
+    pub agents: Vec<Pod>,
+    pub create_failures: Vec<CreateFailure>,
     /// The volumes that pending key server pods wait for.
     pub pending_volumes: Vec<PendingVolume>,
     /// Names of the nodes of `pods` that are not ready.
     pub unready_nodes: BTreeSet<String>,
-    /// Whether the namespace has the label `getvpn.dev/injection=protect`.
-    pub has_protect_label: bool,
+    /// The value of the namespace's label `getvpn.dev/injection`.
+    pub injection_label: Option<String>,
     /// The problem to report if no operator manages the namespace.
-    pub operator_finding: Option<Finding>,
+    pub operator_finding: Option<Problem>,
     /// The status of each key server, as JSON. See
     /// [`crate::cluster::resources::fetch_key_server_rows`].
     pub key_servers: Vec<Value>,
@@ -54,4 +60,11 @@ pub struct PendingVolume {
     pub pod: String,
     /// The message of the claim's latest Event.
     pub cause: Option<String>,
+}
+
+/// A workload whose pods the API server refuses, with its error.
+#[derive(Debug)]
+pub enum CreateFailure {
+    KeyServers { set: String, error: String },
+    Agents { error: String },
 }

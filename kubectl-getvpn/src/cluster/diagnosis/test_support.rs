@@ -1,6 +1,9 @@
 //! Builders that fill in the required fields of test inputs.
 
 use crds::member_report::{GroupReport, Report};
+use k8s_openapi::apimachinery::pkg::apis::meta::v1::Time;
+use k8s_openapi::jiff::Timestamp;
+use operator_core::health::{self, Subject};
 use serde::de::DeserializeOwned;
 use serde_json::{Value, json};
 
@@ -30,6 +33,12 @@ pub(super) fn resource(mut json: Value) -> Resource {
     for condition in json["status"]["conditions"].as_array_mut().expect("conditions") {
         condition["lastTransitionTime"] = "2026-01-01T00:00:00Z".into();
     }
+    let mut conditions = parse(json["status"]["conditions"].clone());
+    let stored = Resource::parse(json.clone());
+    let subject = stored.as_group().map(Subject::from).or(stored.as_member().map(Subject::from));
+    let now = Time(Timestamp::UNIX_EPOCH);
+    let health = health::complete(subject.expect("valid"), &mut conditions, Vec::new(), &now);
+    json["status"]["health"] = json!(health);
     Resource::parse(json)
 }
 

@@ -1,5 +1,7 @@
-use operator_core::resources::group_member::policy_coverage::REASON_NO_PERMIT_RULE;
-use serde_json::json;
+use crds::v1alpha1::Severity;
+use operator_core::key_server::status::REASON_KEY_SERVER_MISMATCH;
+use operator_core::member_status::policy_coverage::REASON_NO_PERMIT_RULE;
+use serde_json::{Value, json};
 
 use super::test_support::{parse, report, resource};
 use super::*;
@@ -61,11 +63,11 @@ fn reasons_unique_to_ready_and_at_risk_conditions_are_reported() {
         ]))],
         ..NamespaceSnapshot::default()
     };
-    assert_eq!(reasons(&snapshot), ["Provisioning", "QuorumAtRisk"]);
+    assert_eq!(reasons(&snapshot), ["QuorumAtRisk", "Provisioning"]);
 }
 
 #[test]
-fn pods_without_a_permit_rule_are_an_error_in_diagnose_and_status() {
+fn pods_without_a_permit_rule_are_an_error() {
     let conditions = json!([
         {"type": "Ready", "status": "False", "reason": REASON_NO_PERMIT_RULE, "message": "`web-0` (10.244.1.7)"},
         {"type": "TrafficInClear", "status": "True", "reason": REASON_NO_PERMIT_RULE, "message": "`web-0` (10.244.1.7)"},
@@ -74,25 +76,16 @@ fn pods_without_a_permit_rule_are_an_error_in_diagnose_and_status() {
         json!({"kind": "GroupMember", "metadata": {"name": "web"}, "status": {"conditions": conditions}}),
     );
     let ready = json!([{"type": "Ready", "status": "True", "reason": "Ready", "message": ""}]);
-    let mut row = json!(group(&ready));
-    row["groupMembers"] = json!([member]);
     let snapshot = NamespaceSnapshot {
         resources: vec![group(&ready), member],
         ..NamespaceSnapshot::default()
     };
-    for findings in [diagnose(&snapshot), diagnose_group(&row, Vec::new())] {
-        assert_eq!(findings.len(), 1, "{findings:?}");
-        assert_eq!(findings[0].object, "GroupMember/web");
-        assert_eq!(findings[0].severity, Severity::Error);
-        assert!(findings[0].message.contains("10.244.1.7"), "{findings:?}");
-        assert!(findings[0].remedy.contains("Permit"), "{findings:?}");
-    }
-    row["groupMembers"][0]["status"]["conditions"] = Value::Null;
-    assert_eq!(diagnose_group(&row, Vec::new())[0].reason, "NotObserved");
-    let mut row = json!(group(&ready));
-    assert_eq!(diagnose_group(&row, Vec::new())[0].reason, "ParseFailed");
-    row["groupMembersError"] = "forbidden".into();
-    assert_eq!(diagnose_group(&row, Vec::new())[0].reason, "GroupMembersUnread");
+    let findings = diagnose(&snapshot);
+    assert_eq!(findings.len(), 1, "{findings:?}");
+    assert_eq!(findings[0].object, "GroupMember/web");
+    assert_eq!(findings[0].severity, Severity::Error);
+    assert!(findings[0].message.contains("10.244.1.7"), "{findings:?}");
+    assert!(findings[0].remedy.contains("Permit"), "{findings:?}");
 }
 
 // GET VPN row 225
@@ -163,8 +156,8 @@ fn unencrypted_packets_are_reported_while_their_senders_are_active() {
     let findings = diagnose_with(json!([sender("clear", 4)]));
     assert_eq!(findings.len(), 1, "{findings:?}");
     assert!(findings[0].message.ends_with("from 10.1.0.9 4 s ago"), "{findings:?}");
-    assert!(findings[0].is_problem());
-    assert!(!diagnose_with(json!([sender("clear", 300)]))[0].is_problem());
+    assert!(findings[0].needs_attention());
+    assert!(!diagnose_with(json!([sender("clear", 300)]))[0].needs_attention());
     let mut named = sender("clear", 4);
     named["sourceName"] = json!("pod edge/ingress");
     let message = &diagnose_with(json!([named]))[0].message;
@@ -257,7 +250,6 @@ fn each_invalid_input_is_reported_and_the_rest_is_still_checked() {
     let invalid = json!({"kind": "GroupMember", "metadata": {"name": "web"}, "spec": 1});
     let snapshot = NamespaceSnapshot {
         resources: vec![Resource::parse(invalid.clone())],
-        has_protect_label: true,
         key_servers: vec![json!({"name": "wan-ks-0", "role": "Observer"})],
         members: vec![
             ("a".to_owned(), json!({"firewall": {"installed": false}})),

@@ -2,19 +2,21 @@
 //! create them.
 
 use crds::v1alpha1::GroupMember;
+use crds::v1alpha1::Problem;
 use kube::ResourceExt;
+use operator_core::health::Recorder;
 use operator_core::resources::group_member::selector::REASON_SELECTOR_MATCHES_NO_POD;
 
-use super::finding::{Finding, FindingRecorder};
 use super::resource::Resource;
-use super::snapshot::NamespaceSnapshot;
+use super::snapshot::{CreateFailure, NamespaceSnapshot};
+use crate::cluster::installation::AGENTS_NAME;
 
-/// Reports key server pods that the API server refuses to create.
+/// Reports key server and agent pods that the API server refuses to create.
 ///
 /// Also removes false "selector matches no pod" entries from `findings`. If a GroupMember's
 /// selector matches a workload's pod template, the selector is assumed to be correct. The workload
 /// just has no pods at the moment.
-pub(super) fn check(snapshot: &NamespaceSnapshot, findings: &mut Vec<Finding>) {
+pub(super) fn check(snapshot: &NamespaceSnapshot, findings: &mut Vec<Problem>) {
     let members = snapshot.resources.iter().filter_map(Resource::as_member);
     for member in members.filter(|member| selects_any_pod_template(snapshot, member)) {
         let object = format!("GroupMember/{}", member.name_any());
@@ -22,14 +24,22 @@ pub(super) fn check(snapshot: &NamespaceSnapshot, findings: &mut Vec<Finding>) {
             finding.object != object || finding.reason != REASON_SELECTOR_MATCHES_NO_POD
         });
     }
-    for (name, error) in &snapshot.create_failures {
-        let message = format!("the API server rejects the key server pods: {error}");
+    for failure in &snapshot.create_failures {
+        let (kind, name, message) = match failure {
+            CreateFailure::KeyServers { set, error } => (
+                "StatefulSet",
+                &**set,
+                format!("the API server rejects the key server pods: {error}"),
+            ),
+            CreateFailure::Agents { error } => {
+                let message = format!(
+                    "the API server rejects the node agents' pods: {error}. An agent that is being replaced stops after two minutes, and its node's encrypted traffic with it"
+                );
+                ("DaemonSet", AGENTS_NAME, message)
+            }
+        };
         let remedy = "raise the namespace's quota or fix the cause in the message; the pods are then created automatically";
-        FindingRecorder::new("StatefulSet", name, findings).add_error(
-            "FailedCreate",
-            &message,
-            remedy,
-        );
+        Recorder::new(kind, name, findings).add_error("FailedCreate", &message, remedy);
     }
 }
 
@@ -79,7 +89,10 @@ mod tests {
     fn a_quota_that_blocks_key_servers_is_reported() {
         let error = "pods \"wan-ks-0\" is forbidden: exceeded quota: cores";
         let findings = diagnose(&NamespaceSnapshot {
-            create_failures: vec![("wan-ks".to_owned(), error.to_owned())],
+            create_failures: vec![CreateFailure::KeyServers {
+                set: "wan-ks".to_owned(),
+                error: error.to_owned(),
+            }],
             ..NamespaceSnapshot::default()
         });
         assert_eq!(findings[0].object, "StatefulSet/wan-ks");

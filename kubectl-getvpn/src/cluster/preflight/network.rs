@@ -1,10 +1,10 @@
 //! Detects the network plugin, the Service proxy, the CNI directories and the MTU.
 
+use crds::v1alpha1::Severity;
 use k8s_openapi::api::apps::v1::DaemonSet;
 
 use super::report::Report;
 use super::state::ClusterState;
-use crate::cluster::diagnosis::Severity;
 
 /// Known CNI plugins, as pairs of display name and DaemonSet name substring.
 const CNI_PLUGINS: [(&str, &str); 11] = [

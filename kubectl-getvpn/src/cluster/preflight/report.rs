@@ -3,11 +3,12 @@
 use std::collections::BTreeMap;
 use std::fmt;
 
+use crds::v1alpha1::{Problem, Severity};
+use operator_core::health::Recorder;
 use operator_core::objects::list_utils::counted;
 use serde::Serialize;
 
 use super::state::ClusterState;
-use crate::cluster::diagnosis::{Finding, FindingRecorder, Severity};
 
 #[derive(Debug, Default, Serialize)]
 #[serde(rename_all = "camelCase")]
@@ -15,7 +16,7 @@ pub struct Report {
     /// Whether the preflight checks found no errors.
     pub passed: bool,
     pub(super) cluster: ClusterSummary,
-    pub(super) findings: Vec<Finding>,
+    pub(super) findings: Vec<Problem>,
     /// Recommended Helm values. Keys use the dotted syntax of `helm --set`.
     pub helm_values: BTreeMap<&'static str, String>,
     #[serde(skip)]
@@ -58,11 +59,11 @@ impl Report {
 
     pub(super) fn update_verdict(&mut self) {
         self.findings.sort();
-        self.passed = (self.findings.iter()).all(|finding| finding.severity != Severity::Error);
+        self.passed = self.findings.iter().all(|finding| finding.severity != Severity::Error);
     }
 
-    pub(super) fn finding_recorder(&mut self, kind: &str, name: &str) -> FindingRecorder<'_> {
-        FindingRecorder::new(kind, name, &mut self.findings)
+    pub(super) fn finding_recorder(&mut self, kind: &str, name: &str) -> Recorder<'_> {
+        Recorder::new(kind, name, &mut self.findings)
     }
 
     pub(super) fn set_helm_value(&mut self, key: &'static str, value: &str) {
@@ -106,7 +107,7 @@ impl fmt::Display for Report {
             let value = value.as_deref().filter(|it| !it.is_empty()).unwrap_or("not detected");
             writeln!(formatter, "{name:22}{}", value.escape_debug())?;
         }
-        for Finding { severity, object, reason, message, remedy } in &self.findings {
+        for Problem { severity, object, reason, message, remedy, .. } in &self.findings {
             let message = message.replace(char::is_control, " ");
             writeln!(
                 formatter,

@@ -43,11 +43,14 @@ impl ClusterState {
                 && set.status.as_ref().is_some_and(|it| it.current_number_scheduled > 0)
         };
         let privileged = self.daemon_sets.iter().filter(is_privileged);
-        let mut trusted = Vec::from_iter(privileged.map(ResourceExt::namespace));
+        let mut trusted: Vec<_> = privileged.map(ResourceExt::namespace).collect();
         trusted.extend(["kube-system", operator_namespace].map(|it| Some(it.to_owned())));
-        self.daemon_sets.retain(|it| match it.name_any().contains(NODE_AGENT) {
-            true => it.metadata.namespace.as_deref() == Some(operator_namespace),
-            false => trusted.contains(&it.metadata.namespace),
+        self.daemon_sets.retain(|it| {
+            if it.name_any().contains(NODE_AGENT) {
+                it.metadata.namespace.as_deref() == Some(operator_namespace)
+            } else {
+                trusted.contains(&it.metadata.namespace)
+            }
         });
         self.config_maps.retain(|it| trusted.contains(&it.metadata.namespace));
     }

@@ -36,7 +36,7 @@ fn daemon_set(name: &str, binaries: &str) -> DaemonSet {
 fn expect(state: &ClusterState, findings: &[&str], values: &Value) {
     let report = check(state);
     let found = report.findings.iter().map(|it| format!("{:?} {}", it.severity, it.reason));
-    assert_eq!(Vec::from_iter(found), findings);
+    assert_eq!(found.collect::<Vec<_>>(), findings);
     let mut chosen = report.helm_values.clone();
     chosen.retain(|key, _| !key.contains("seLinux"));
     assert_eq!(json!(chosen), *values);

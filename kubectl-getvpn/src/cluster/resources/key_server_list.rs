@@ -54,7 +54,8 @@ pub async fn fetch_key_server_rows_for_groups(
         if group.spec.external_key_servers.is_some() {
             continue;
         }
-        let (own, space) = (group.name_any(), group.namespace().unwrap_or_default());
+        let own = group.name_any();
+        let space = group.namespace().unwrap_or_default();
         let servers = match KeyServerClients::connect(&connection.with_namespace(&space), &group)
             .await
         {
@@ -96,7 +97,8 @@ fn build_key_server_row(
     peer: Option<&PeerStatus>,
     response: &Result<ServerStatus, ClusterError>,
 ) -> Value {
-    let (group_name, namespace) = (group.name_any(), group.namespace().unwrap_or_default());
+    let group_name = group.name_any();
+    let namespace = group.namespace().unwrap_or_default();
     let host = key_server_owner_group_name(group);
     let identity = crds::pod::key_server_identity(&names::key_server_set_name(&host), &namespace);
     let mut row = json!({
@@ -195,7 +197,8 @@ mod tests {
         let rows = [secondary_row(None)];
         let table = render(output, &rows, KEY_SERVER_COLUMNS);
         let mut lines = table.lines().map(str::split_whitespace);
-        let (heading, cells) = (lines.next().expect("names"), lines.next().expect("cells"));
+        let heading = lines.next().expect("names");
+        let cells = lines.next().expect("cells");
         heading.map(str::to_owned).zip(cells.map(str::to_owned)).collect()
     }
 

@@ -89,9 +89,10 @@ impl ClusterSession {
         hosts.retain(|it| {
             host::is_on_roster(it) && GroupKey::from_member(it) == GroupKey::from_group(&object)
         });
-        let hosts = Vec::from_iter(
-            hosts.into_iter().filter_map(|it| to_probe_target(it, members.first()?.address)),
-        );
+        let hosts: Vec<_> = hosts
+            .into_iter()
+            .filter_map(|it| to_probe_target(it, members.first()?.address))
+            .collect();
         all.extend_from_slice(&hosts);
         if members.len() + hosts.len() < 2 {
             return Err(CommandError::usage_error(format!(
@@ -161,7 +162,8 @@ impl ClusterSession {
             let table = render(self.output, &to_json_values(&deltas), COUNTER_COLUMNS);
             try_println!("All traffic of these members during the test\n{table}");
             let count = |expected| probes.iter().filter(|it| it.answered == expected).count();
-            let (answered, unanswered) = (count(Some(true)), count(Some(false)));
+            let answered = count(Some(true));
+            let unanswered = count(Some(false));
             try_println!(
                 "{answered} of {} probes got an encrypted response; unencrypted probe packets: {}",
                 answered + unanswered,
@@ -179,8 +181,9 @@ impl ClusterSession {
         clients: &[MemberUnderTest],
         members: &[MemberUnderTest],
     ) -> Result<Vec<ProbeReport>, ClusterError> {
-        let (mut namespaces, mut services) = (Vec::new(), Vec::new());
-        for namespace in BTreeSet::from_iter(clients.iter().map(|it| &it.namespace)) {
+        let mut namespaces = Vec::new();
+        let mut services = Vec::new();
+        for namespace in clients.iter().map(|it| &it.namespace).collect::<BTreeSet<_>>() {
             let namespaced = self.connection.with_namespace(namespace);
             let user_policies = format!("!{}", labels::GROUP_LABEL);
             let policies: Vec<NetworkPolicy> =

@@ -7,18 +7,22 @@ use std::process::ExitCode;
 use std::time::Duration;
 
 use crds::member_report::Report;
-use crds::v1alpha1::{GetVpnGroup, GroupMember, SecurityAssociation};
+use crds::v1alpha1::{GetVpnGroup, GroupMember, Problem, SecurityAssociation};
 use k8s_openapi::api::core::v1::{Event, Pod};
 use kube::api::{ApiResource, DynamicObject, ListParams};
 use kube::{Api, ResourceExt};
+use operator_core::health;
 use operator_core::objects::labels::{ROLE_KEY_SERVER, ROLE_LABEL, ROLE_MEMBER};
 use operator_core::objects::list_utils::{counted, sorted_unique};
+use operator_core::resources::group_member::pods::is_finished_or_terminating;
 use serde::{Deserialize, Serialize};
 use serde_json::{Value, json};
+use tokio::time::Instant;
 
 use super::ClusterSession;
 use super::logs::build_log_tail_params;
-use crate::cluster::diagnosis::{Finding, NamespaceSnapshot, Resource, diagnose, has_drops};
+use crate::cluster::connection::Connection;
+use crate::cluster::diagnosis::{self, NamespaceSnapshot, Resource, diagnose, has_drops};
 use crate::cluster::error::{ClusterError, describe_api_error};
 use crate::cluster::installation::Installation;
 use crate::cluster::support_bundle::{
@@ -41,40 +45,103 @@ const SUPPORT_BUNDLE_LOG_LINES: i64 = 2000;
 /// Time between the two queries of a member that has dropped packets. A member reads its firewall's
 /// counters every five seconds.
 const DROP_SAMPLE_INTERVAL: Duration = Duration::from_secs(6);
+/// Time for which a node's members may not respond while its agent is replaced.
+const HANDOVER_TIME: Duration = Duration::from_secs(8);
 
 /// Diagnostic snapshots, keyed by namespace.
 type SnapshotsByNamespace = BTreeMap<String, NamespaceSnapshot>;
 
+/// What the user lacks the permission to check.
+#[derive(Default)]
+struct Skipped {
+    groups: usize,
+    members: usize,
+    operator: bool,
+    namespaces: Vec<String>,
+}
+
+impl Skipped {
+    fn print_notes(&self) {
+        if self.groups > 0 {
+            runtime::print_error!(
+                "note: the key servers of {} were not queried: this requires permission to `get` the Secrets GROUP-admin and to `create` pods/portforward",
+                counted(self.groups, "group", "groups")
+            );
+        }
+        if self.members > 0 {
+            runtime::print_error!(
+                "note: {} not queried: this requires permission to `create` pods/exec and pods/portforward",
+                counted(self.members, "member was", "members were")
+            );
+        }
+        if self.operator {
+            runtime::print_error!(
+                "note: cannot check whether an operator manages these namespaces: this requires permission to `list` pods or leases in the operator's namespace"
+            );
+        }
+    }
+}
+
+/// Says that nothing is wrong, and what that covers.
+fn describe_checks(facts: &SnapshotsByNamespace, skipped: &Skipped) -> String {
+    let count = |part: fn(&NamespaceSnapshot) -> usize| facts.values().map(part).sum::<usize>();
+    let resources = count(|facts| facts.resources.len());
+    if resources == 0 {
+        return "no namespace is protected; `kubectl getvpn protect` encrypts one".to_owned();
+    }
+    let summary = format!(
+        "nothing is wrong: {}, {}, {} checked",
+        counted(resources, "resource", "resources"),
+        counted(count(|facts| facts.pods.len()), "pod", "pods"),
+        counted(count(|facts| facts.members.len()), "member", "members")
+    );
+    let mut checked =
+        vec!["the status of the resources", "the paths between members that are in use"];
+    let mut unchecked = vec!["idle paths, which `connectivity-test` probes".to_owned()];
+    for (is_checked, part) in [
+        (!skipped.operator, "the operator"),
+        (skipped.groups == 0 && count(|facts| facts.key_servers.len()) > 0, "the key servers"),
+        (skipped.members == 0, "the members' keys and drops"),
+    ] {
+        if is_checked { checked.push(part) } else { unchecked.push(part.to_owned()) }
+    }
+    unchecked.extend(skipped.namespaces.iter().map(|name| format!("namespace {name}")));
+    format!("{summary}\n  checked: {}\n  not checked: {}", checked.join("; "), unchecked.join("; "))
+}
+
 impl ClusterSession {
     pub(super) async fn diagnose(&self) -> Result<ExitCode, CommandError> {
-        let facts = self.collect_related_snapshots().await?;
-        let findings = diagnose_all_namespaces(&facts);
-        let is_table = self.output.is_table();
-        if is_table && findings.is_empty() {
-            let count =
-                |part: fn(&NamespaceSnapshot) -> usize| facts.values().map(part).sum::<usize>();
-            try_println!(
-                "nothing is wrong: {}, {}, {} checked",
-                counted(count(|facts| facts.resources.len()), "resource", "resources"),
-                counted(count(|facts| facts.pods.len()), "pod", "pods"),
-                counted(count(|facts| facts.members.len()), "member", "members")
-            );
-        } else if is_table {
+        let mut skipped = Skipped::default();
+        let facts = self.collect_related_snapshots(&mut skipped).await?;
+        let mut findings = diagnose_all_namespaces(&facts);
+        for (namespace, finding) in &mut findings {
+            let connection = self.connection.with_namespace(namespace);
+            finding.message =
+                addresses::replace_ips_with_pod_names(&connection, &finding.message).await;
+        }
+        skipped.print_notes();
+        if self.output.is_table() {
             for (namespace, finding) in &findings {
-                let location =
-                    if self.connection.all_namespaces || *namespace != self.connection.namespace {
-                        format!(" in namespace {namespace}")
-                    } else {
-                        String::new()
-                    };
+                let is_elsewhere =
+                    self.connection.all_namespaces || *namespace != self.connection.namespace;
+                let is_namespaced =
+                    !["Namespace/", "Node/"].iter().any(|kind| finding.object.starts_with(kind));
+                let location = if is_elsewhere && is_namespaced {
+                    format!(" in namespace {namespace}")
+                } else {
+                    String::new()
+                };
                 try_println!(
                     "{:?}  {}{location}  {}\n  {}\n  what to do: {}",
                     finding.severity,
                     finding.object,
                     finding.reason,
-                    finding.message,
+                    diagnosis::describe(finding),
                     finding.remedy
                 );
+            }
+            if !findings.iter().any(|(_, finding)| diagnosis::prevents_all_clear(finding)) {
+                try_println!("{}", describe_checks(&facts, &skipped));
             }
         } else {
             try_print!(
@@ -82,13 +149,16 @@ impl ClusterSession {
                 render(self.output, &convert_findings_to_rows(&findings), FINDING_COLUMNS)
             );
         }
-        Ok(exit_code_for_checks(!findings.iter().any(|(_, finding)| finding.is_problem())))
+        Ok(exit_code_for_checks(!findings.iter().any(|(_, finding)| finding.needs_attention())))
     }
 
     /// Collects a diagnostic snapshot of each selected namespace and of its related namespaces. Two
     /// namespaces are related if one uses a group that is defined in the other, or is about to.
-    async fn collect_related_snapshots(&self) -> Result<SnapshotsByNamespace, ClusterError> {
-        let mut snapshots = self.collect_snapshots().await?;
+    async fn collect_related_snapshots(
+        &self,
+        skipped: &mut Skipped,
+    ) -> Result<SnapshotsByNamespace, ClusterError> {
+        let mut snapshots = self.collect_snapshots(skipped).await?;
         let objects = snapshots.values().flat_map(|snapshot| &snapshot.resources);
         let referenced = objects.clone().flat_map(Resource::referenced_namespaces);
         let mut related: Vec<String> = referenced.map(str::to_owned).collect();
@@ -101,9 +171,10 @@ impl ClusterSession {
         related.retain(|it| !snapshots.contains_key(it));
         for namespace in sorted_unique(related) {
             let session = self.in_namespace(&namespace);
-            match session.collect_snapshots().await {
+            match session.collect_snapshots(skipped).await {
                 Err(error) if error.is_forbidden() => {
                     runtime::print_error!("note: skipping namespace {namespace}: {error}");
+                    skipped.namespaces.push(namespace);
                 }
                 snapshot => snapshots.extend(snapshot?),
             }
@@ -114,13 +185,16 @@ impl ClusterSession {
             first.chain(snapshot.later_reports.values_mut())
         });
         addresses::resolve_dropped_packet_sources(&self.connection, reports).await;
-        diagnosis_context::record_namespace_protect_labels(&self.connection, &mut snapshots).await;
+        if !self.connection.all_namespaces {
+            snapshots.entry(self.connection.namespace.clone()).or_default().is_requested = true;
+        }
+        diagnosis_context::record_agents(&self.connection, &mut snapshots).await?;
         Ok(snapshots)
     }
 
     /// Queries the members that have dropped packets again, to see whether they still do.
     async fn collect_later_reports(&self, snapshots: &mut SnapshotsByNamespace) {
-        let due = tokio::time::Instant::now() + DROP_SAMPLE_INTERVAL;
+        let due = Instant::now() + DROP_SAMPLE_INTERVAL;
         for (namespace, snapshot) in snapshots {
             let connection = self.connection.with_namespace(namespace);
             for (pod, report) in &snapshot.members {
@@ -136,10 +210,14 @@ impl ClusterSession {
     }
 
     /// Collects a diagnostic snapshot of each selected namespace.
-    async fn collect_snapshots(&self) -> Result<SnapshotsByNamespace, ClusterError> {
+    async fn collect_snapshots(
+        &self,
+        skipped: &mut Skipped,
+    ) -> Result<SnapshotsByNamespace, ClusterError> {
         let connection = &self.connection;
         let mut snapshots = SnapshotsByNamespace::new();
-        let (mut skipped_groups, mut skipped_members) = (0, 0);
+        // The lists below are read at about this time, but querying all members can take minutes.
+        let now = diagnosis::unix_now();
         let namespace = |value: &Value| value.as_str().unwrap_or_default().to_owned();
         let mut groups = Vec::new();
         for object in self.list_resources().await? {
@@ -148,14 +226,16 @@ impl ClusterSession {
             snapshot.or_default().resources.push(object);
         }
         for row in resources::fetch_key_server_rows_for_groups(connection, groups).await {
-            skipped_groups += usize::from(row["forbidden"] == true);
+            skipped.groups += usize::from(row["forbidden"] == true);
             let snapshot = snapshots.entry(namespace(&row["namespace"]));
             snapshot.or_default().key_servers.push(row);
         }
-        let unready_nodes = diagnosis_context::list_unready_nodes(connection).await?;
+        let mut unready_nodes = diagnosis_context::list_unready_nodes(connection).await?;
+        let mut first_failures = BTreeMap::new();
         let selector = format!("{ROLE_LABEL} in ({ROLE_KEY_SERVER}, {ROLE_MEMBER})");
         for pod in connection.list::<Pod>(Some(&selector), "list pods").await? {
-            let (name, pod_namespace) = (pod.name_any(), pod.namespace().unwrap_or_default());
+            let name = pod.name_any();
+            let pod_namespace = pod.namespace().unwrap_or_default();
             let snapshot = snapshots.entry(pod_namespace.clone()).or_default();
             let node = pod.spec.as_ref().and_then(|it| it.node_name.as_ref());
             // Query only running members on ready nodes. A stopped member is diagnosed from its
@@ -163,32 +243,31 @@ impl ClusterSession {
             if let Some(node) = node.filter(|it| unready_nodes.contains(*it)) {
                 snapshot.unready_nodes.insert(node.clone());
             } else if member::has_running_member(&pod) {
-                match member::fetch_status_report(&connection.with_namespace(&pod_namespace), &name)
+                let first_failure = first_failures.entry(node.cloned()).or_default();
+                match query_member(&connection.with_namespace(&pod_namespace), &name, first_failure)
                     .await
                 {
                     Ok(state) => snapshot.members.push((name, state)),
-                    Err(error) if error.is_forbidden() => skipped_members += 1,
-                    Err(error) => snapshot.unreachable_members.push((name, error.to_string())),
+                    Err(error) if error.is_forbidden() => skipped.members += 1,
+                    Err(_) if has_ended(connection, &pod).await => {}
+                    Err(error) => {
+                        snapshot.unreachable_members.push((name, error.to_string()));
+                        // Otherwise each pod of a node that has just died would time out.
+                        unready_nodes = diagnosis_context::list_unready_nodes(connection).await?;
+                    }
                 }
             }
             snapshot.pods.push(pod);
         }
-        if skipped_groups > 0 {
-            runtime::print_error!(
-                "note: the key servers of {} were not queried: this requires permission to `get` the Secrets GROUP-admin and to `create` pods/portforward",
-                counted(skipped_groups, "group", "groups")
-            );
+        if !connection.all_namespaces {
+            snapshots.entry(connection.namespace.clone()).or_default();
         }
-        if skipped_members > 0 {
-            runtime::print_error!(
-                "note: {} not queried: this requires permission to `create` pods/exec and pods/portforward",
-                counted(skipped_members, "member was", "members were")
-            );
-        }
-        if let Some(note) =
-            diagnosis_context::collect_pod_and_operator_state(connection, &mut snapshots).await?
-        {
-            runtime::print_error!("note: {note}");
+        diagnosis_context::record_namespace_labels(connection, &mut snapshots).await;
+        skipped.operator |=
+            !diagnosis_context::collect_pod_and_operator_state(connection, &mut snapshots).await?;
+        for (name, snapshot) in &mut snapshots {
+            snapshot.name.clone_from(name);
+            snapshot.now = now;
         }
         Ok(snapshots)
     }
@@ -196,7 +275,8 @@ impl ClusterSession {
     /// Lists getvpn's custom resources as `DynamicObject`s. With typed lists, one invalid object
     /// would fail the whole request.
     async fn list_resources(&self) -> Result<Vec<Resource>, ClusterError> {
-        let (connection, mut resources) = (&self.connection, Vec::new());
+        let connection = &self.connection;
+        let mut resources = Vec::new();
         for kind in [
             ApiResource::erase::<GetVpnGroup>(&()),
             ApiResource::erase::<SecurityAssociation>(&()),
@@ -229,7 +309,9 @@ impl ClusterSession {
 
     pub(super) async fn write_support_bundle(&self, path: &Path) -> Result<ExitCode, CommandError> {
         let connection = &self.connection;
-        let mut facts = self.collect_snapshots().await?;
+        let mut skipped = Skipped::default();
+        let mut facts = self.collect_snapshots(&mut skipped).await?;
+        skipped.print_notes();
         self.collect_later_reports(&mut facts).await;
         let findings = diagnose_all_namespaces(&facts);
         let events = connection.list::<Event>(None, "list Events").await?;
@@ -296,18 +378,47 @@ impl ClusterSession {
     }
 }
 
+/// Retries until [`HANDOVER_TIME`] has passed since the `first_failure` on the pod's node.
+async fn query_member(
+    connection: &Connection,
+    pod: &str,
+    first_failure: &mut Option<Instant>,
+) -> Result<Value, ClusterError> {
+    loop {
+        let result = member::fetch_status_report(connection, pod).await;
+        if result.as_ref().err().is_none_or(ClusterError::is_forbidden)
+            || first_failure.get_or_insert_with(Instant::now).elapsed() > HANDOVER_TIME
+        {
+            return result;
+        }
+        tokio::time::sleep(Duration::from_secs(1)).await;
+    }
+}
+
+/// Returns whether a pod has finished or was deleted since it was listed.
+async fn has_ended(connection: &Connection, pod: &Pod) -> bool {
+    let pods =
+        connection.with_namespace(&pod.namespace().unwrap_or_default()).namespaced_api::<Pod>();
+    pods.get_opt(&pod.name_any()).await.is_ok_and(|current| {
+        current.is_none_or(|current| {
+            current.uid() != pod.uid() || is_finished_or_terminating(&current)
+        })
+    })
+}
+
 /// Diagnoses each namespace and returns the findings, most severe first.
-fn diagnose_all_namespaces(facts: &SnapshotsByNamespace) -> Vec<(&str, Finding)> {
+fn diagnose_all_namespaces(facts: &SnapshotsByNamespace) -> Vec<(&str, Problem)> {
     let mut findings = Vec::new();
     for (namespace, facts) in facts {
         let found = diagnose(facts).into_iter();
         findings.extend(found.map(|finding| (namespace.as_str(), finding)));
     }
-    findings.sort_by_key(|(_, finding)| finding.severity);
+    findings.sort_by_key(|(_, finding)| health::urgency(finding));
+    diagnosis::remove_repetitions(&mut findings, |(_, finding)| finding);
     findings
 }
 
-fn convert_findings_to_rows(findings: &[(&str, Finding)]) -> Vec<Value> {
+fn convert_findings_to_rows(findings: &[(&str, Problem)]) -> Vec<Value> {
     let rows = findings.iter().map(|(namespace, finding)| {
         let mut row = json!(finding);
         row["namespace"] = (*namespace).into();

@@ -31,19 +31,21 @@ impl ClusterSession {
             let status = get_group(&self.connection, name).await?.status;
             let recorded = status.and_then(|status| status.evicted);
             let has_all = |recorded: EvictedStatus| {
-                (evicted.iter()).all(|identity| recorded.identities.contains(&identity.exact))
+                evicted.iter().all(|identity| recorded.identities.contains(&identity.exact))
             };
-            Ok(match recorded.is_some_and(has_all) {
-                true => Ok(()),
-                false => Err("waiting for the operator".to_owned()),
+            Ok(if recorded.is_some_and(has_all) {
+                Ok(())
+            } else {
+                Err("waiting for the operator".to_owned())
             })
         };
         let advice = "The member is evicted until all key servers lose their pods together. Check that the operator runs, and that the group has at most 1,000 evictions";
         let deadline = clock::now() + RECORD_TIMEOUT;
         let subject = "record in the group's status";
-        Ok(match wait_until_or_advise(subject, deadline, advice, is_recorded).await? {
-            true => code,
-            false => exit_code_for_checks(false),
+        Ok(if wait_until_or_advise(subject, deadline, advice, is_recorded).await? {
+            code
+        } else {
+            exit_code_for_checks(false)
         })
     }
 }

@@ -75,14 +75,13 @@ impl ClusterSession {
         for (service, query, pod) in targets {
             query.validate()?;
             let receiver = load_packet_endpoint(to, query.destination, pod.as_ref()).await?;
-            let result = match query.destination == source {
-                true => "the packet does not leave the pod".to_owned(),
-                false => {
-                    let ends = [&sender, &receiver];
-                    let groups = list_groups_for_links(to, ends, &mut listed_groups).await?;
-                    explain_packet_over_link(&sender, &receiver, &query, &groups)
-                        .unwrap_or_else(|| explain_packet_between(&sender, &receiver, &query))
-                }
+            let result = if query.destination == source {
+                "the packet does not leave the pod".to_owned()
+            } else {
+                let ends = [&sender, &receiver];
+                let groups = list_groups_for_links(to, ends, &mut listed_groups).await?;
+                explain_packet_over_link(&sender, &receiver, &query, &groups)
+                    .unwrap_or_else(|| explain_packet_between(&sender, &receiver, &query))
             };
             explanations.push(PacketExplanation {
                 from: sender.name.clone(),

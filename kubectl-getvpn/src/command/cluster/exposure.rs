@@ -28,7 +28,8 @@ impl ClusterSession {
             ));
         }
         let peers = self.load_peer_index().await;
-        let (mut objects, mut pages) = (Vec::new(), Vec::new());
+        let mut objects = Vec::new();
+        let mut pages = Vec::new();
         for member in &members {
             let status = member.status.as_ref().and_then(|it| it.exposure.as_ref());
             let mut rows = status.map(|it| peers.aggregate_flows(&it.flows)).unwrap_or_default();
@@ -81,7 +82,8 @@ impl ClusterSession {
     /// Builds an index from IP address to pod, Service or node name. Objects that cannot be listed
     /// are omitted, so the output shows their IP addresses.
     async fn load_peer_index(&self) -> PeerIndex {
-        let (connection, params) = (&self.connection, ListParams::default());
+        let connection = &self.connection;
+        let params = ListParams::default();
         let pods = connection
             .list_in_accessible_namespaces(&params, "list pods")
             .await
@@ -102,7 +104,8 @@ fn describe_monitoring_coverage(status: Option<&ExposureStatus>) -> String {
         return "not observed; flows are reported only by running pods that a member-to-member rule covers"
             .to_owned();
     };
-    let (since, updated) = (format_age(&status.since_time), format_age(&status.update_time));
+    let since = format_age(&status.since_time);
+    let updated = format_age(&status.update_time);
     let mut lines = vec![format!(
         "observed for {since}, updated {updated} ago; a flow is listed for an hour after its last packet"
     )];

@@ -5,12 +5,14 @@ use std::time::Duration;
 
 use crds::host::{JoinToken, single_address};
 use crds::pod::{SERVER_NAME_FILE, TRUST_FILE};
+use crds::text::to_single_line;
 use crds::v1alpha1::{GroupMember, MemberDirection, Preset};
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::Time;
 use k8s_openapi::jiff::Timestamp;
 use kube::ResourceExt;
-use operator_core::objects::conditions::{CONDITION_MIGRATED, CONDITION_READY, CONDITION_STALLED};
-use operator_core::objects::list_utils::array_items;
+use operator_core::objects::conditions::{
+    CONDITION_MIGRATED, CONDITION_READY, CONDITION_STALLED, find_condition,
+};
 use operator_core::resources::group_sharing::GroupKey;
 use operator_core::resources::host;
 use runtime::clock;
@@ -26,8 +28,8 @@ use crate::cluster::error::ClusterError;
 use crate::cluster::hosts::{ExternalEndpoint, find_host, guess_pod_networks};
 use crate::cluster::installation::Installation;
 use crate::cluster::permissions::{Permissions, Scope};
-use crate::cluster::resources::{self, to_json};
-use crate::cluster::table::{format_json_value, render_section, render_structured};
+use crate::cluster::resources;
+use crate::cluster::table::{format_value, render_section, render_structured};
 use crate::command::rekey_progress::POLL_INTERVAL;
 use crate::command::{CommandError, exit_code_for_checks};
 use crate::private_file;
@@ -51,13 +53,15 @@ impl ClusterSession {
                 found => found?,
             },
         };
-        let (connection, name) = (&self.connection.with_namespace(&namespace), &args.name);
+        let connection = &self.connection.with_namespace(&namespace);
+        let name = &args.name;
         resources::get_group(connection, &group).await?;
         let mut endpoint =
             ExternalEndpoint::read(&Installation::find(connection).await?.namespaced).await?;
-        let operator = match args.operator.is_empty() {
-            true => endpoint.addresses(connection).await?,
-            false => args.operator.clone(),
+        let operator = if args.operator.is_empty() {
+            endpoint.addresses(connection).await?
+        } else {
+            args.operator.clone()
         };
         if let Some(path) = &args.token_file {
             // The token is lost otherwise, and it may have evicted a host by then.
@@ -76,7 +80,7 @@ impl ClusterSession {
                 ))
             })?,
             addresses: args.address.iter().filter_map(single_address).collect(),
-            is_gateway: (args.address.iter()).any(|network| single_address(network).is_none()),
+            is_gateway: args.address.iter().any(|network| single_address(network).is_none()),
             interfaces: member.spec.interfaces,
             operator,
             server_name: endpoint.files.remove(SERVER_NAME_FILE).unwrap_or_default(),
@@ -105,7 +109,8 @@ impl ClusterSession {
         group: &str,
         token: Value,
     ) -> Result<GroupMember, CommandError> {
-        let (api, name) = (connection.namespaced_api::<GroupMember>(), &args.name);
+        let api = connection.namespaced_api::<GroupMember>();
+        let name = &args.name;
         let operation = format!("write GroupMember {name}");
         let failed = || ClusterError::wrap_api_error(&operation);
         let mut spec =
@@ -180,7 +185,8 @@ impl ClusterSession {
             CommandError::usage_error(format!("there is no host `{name}` that `member add` added; `kubectl get groupmembers -A` lists all GroupMembers"))
         })?;
         let connection = self.connection.with_namespace(&member.namespace().unwrap_or_default());
-        let (api, deadline) = (connection.namespaced_api::<GroupMember>(), clock::now() + timeout);
+        let api = connection.namespaced_api::<GroupMember>();
+        let deadline = clock::now() + timeout;
         let has_steps =
             !now && host::is_on_roster(&member) && host::current_name(&member).is_some();
         let scope = Scope::object(&connection.namespace, name);
@@ -199,10 +205,11 @@ impl ClusterSession {
             connection.merge_patch(&api, name, patch, operation).await?;
             let has_stepped_down = async || {
                 let status = fetch_current_status::<GroupMember>(&connection, name).await?;
-                Ok(if status.is_object() && status["migration"].is_null() {
-                    Ok(())
-                } else {
-                    check_condition(&status, CONDITION_MIGRATED)
+                Ok(match status {
+                    Some(status) if status.migration.is_none() => Ok(()),
+                    status => {
+                        check_condition(&status.unwrap_or_default().conditions, CONDITION_MIGRATED)
+                    }
                 })
             };
             let advice = "If the host is gone, add --now; this command is safe to rerun";
@@ -219,8 +226,7 @@ impl ClusterSession {
         }
         connection.delete(&api, name, &operation).await?;
         let is_gone = async || {
-            let left =
-                (api.get_opt(name).await).map_err(ClusterError::wrap_api_error(&operation))?;
+            let left = api.get_opt(name).await.map_err(ClusterError::wrap_api_error(&operation))?;
             Ok(left
                 .map_or(Ok(()), |_| Err("waiting for the operator and the key servers".to_owned())))
         };
@@ -236,27 +242,28 @@ impl ClusterSession {
     }
 
     pub(super) fn show_host_status(&self, member: &GroupMember) -> Result<ExitCode, CommandError> {
-        let status = to_json(&member.status);
         if self.output.is_structured() {
-            try_print!("{}", render_structured(self.output, &status));
+            try_print!("{}", render_structured(self.output, &member.status));
             return Ok(ExitCode::SUCCESS);
         }
-        let ready = array_items(&status["conditions"])
-            .find(|it| it["type"] == CONDITION_READY)
-            .unwrap_or(&Value::Null);
+        let status = member.status.clone().unwrap_or_default();
+        let ready = find_condition(&status.conditions, CONDITION_READY);
+        let is_ready = ready.is_some_and(|ready| ready.status == "True");
+        let host = status.host.as_ref();
         let lines = [
             ("Group", GroupKey::from_member(member).to_string()),
-            (
-                "Ready",
-                format!("{}: {}", ready["status"] == "True", format_json_value(&ready["message"])),
-            ),
+            ("Ready", format!("{is_ready}: {}", format_value(&ready.map(|ready| &ready.message)))),
             (
                 "Addresses",
-                Vec::from_iter(host::networks(member).iter().map(ToString::to_string)).join(", "),
+                host::networks(member)
+                    .iter()
+                    .map(ToString::to_string)
+                    .collect::<Vec<_>>()
+                    .join(", "),
             ),
-            ("Step", format_json_value(&status["migration"]["step"])),
-            ("Joined", format_json_value(&status["host"]["joinTime"])),
-            ("Version", format_json_value(&status["host"]["version"])),
+            ("Step", format_value(&member.migration().map(|migration| migration.step))),
+            ("Joined", format_value(&host.map(|host| &host.join_time))),
+            ("Version", format_value(&host.map(|host| &host.version))),
         ];
         try_println!("{}", render_section(&format!("Host {}", namespaced_name(member)), &lines));
         try_println!("`gm-sidecar status` on the host shows its keys and packet counts.");
@@ -291,16 +298,15 @@ async fn wait_until_accepted(connection: &Connection, name: &str) -> Result<(), 
     let deadline = clock::now() + ACCEPTANCE_TIMEOUT;
     while clock::now() < deadline {
         let status = fetch_current_status::<GroupMember>(connection, name).await?;
+        let status = status.unwrap_or_default();
         // A migration that was rolled back is stalled too.
-        let is_rejection = |it: &&Value| {
-            it["type"] == CONDITION_STALLED
-                && it["status"] == "True"
-                && status["migration"]["lastHandledRetry"].is_null()
-        };
-        if let Some(rejection) = array_items(&status["conditions"]).find(is_rejection) {
-            return Err(CommandError::usage_error(format_json_value(&rejection["message"])));
+        let is_rolled_back =
+            status.migration.is_some_and(|migration| migration.last_handled_retry.is_some());
+        let stalled = find_condition(&status.conditions, CONDITION_STALLED);
+        if let Some(rejection) = stalled.filter(|_| !is_rolled_back) {
+            return Err(CommandError::usage_error(to_single_line(&rejection.message)));
         }
-        if status["host"].is_object() {
+        if status.host.is_some() {
             return Ok(());
         }
         tokio::time::sleep(POLL_INTERVAL).await;

@@ -45,7 +45,8 @@ impl ClusterSession {
         let mut connection = self.connection.clone();
         connection.operator_namespace = connection.operator_namespace.or(cluster.namespace.clone());
         let system = Installation::find(&connection).await?.namespaced;
-        let (helm, release) = (Helm::new(cluster, &system.namespace), find_release(&system).await?);
+        let helm = Helm::new(cluster, &system.namespace);
+        let release = find_release(&system).await?;
         let existing = helm.read_values(&release)?;
 
         let mut report = preflight::check(&self.read_cluster_state(&[]).await?);
@@ -222,7 +223,7 @@ pub(super) async fn set_pod_security(
 
 async fn describe_unready_pods(system: &Connection) -> Result<(), ClusterError> {
     let pods: Vec<Pod> = system.list(Some("app.kubernetes.io/name=getvpn"), "list pods").await?;
-    let unready = Vec::from_iter(pods.iter().filter(|pod| !is_ready(pod)));
+    let unready: Vec<_> = pods.iter().filter(|pod| !is_ready(pod)).collect();
     for pod in unready.iter().take(5) {
         let name = pod.name_any();
         let event =

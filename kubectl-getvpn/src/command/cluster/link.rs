@@ -7,6 +7,7 @@ use std::process::ExitCode;
 
 use crds::v1alpha1::{GetVpnGroup, Link, LinkStatus, Site};
 use kube::ResourceExt;
+use operator_core::health::{self, REASON_OPERATOR_TOO_OLD, REASON_STATUS_STALE};
 use operator_core::link::{self, REASON_ESTABLISHED};
 use operator_core::objects::list_utils::join;
 use serde_json::{Map, Value, json};
@@ -14,6 +15,8 @@ use serde_json::{Map, Value, json};
 use super::protect::patch_group;
 use crate::cli::{ClusterArguments, LinkCommand};
 use crate::cluster::connection::Connection;
+use crate::cluster::diagnosis;
+use crate::cluster::diagnosis_context::fetch_operator_objects;
 use crate::cluster::error::ClusterError;
 use crate::cluster::installation::Installation;
 use crate::cluster::permissions::{Permissions, Scope};
@@ -62,21 +65,37 @@ async fn show_status(
     arguments: &ClusterArguments,
     contexts: Vec<String>,
 ) -> Result<ExitCode, CommandError> {
-    let mut contexts = Vec::from_iter(contexts.into_iter().map(Some));
+    let mut contexts: Vec<_> = contexts.into_iter().map(Some).collect();
     if contexts.is_empty() {
         contexts.push(arguments.context.clone());
     }
-    let (mut links, mut is_complete) = (Vec::new(), true);
+    let mut links = Vec::new();
+    let mut is_complete = true;
     for context in contexts {
         let connection = connect_to_operator(arguments, context).await?;
         for group in resources::list_groups(&connection, None).await? {
             let is_known = |declared: &&Link| {
-                (link::list(&group).iter()).any(|link| link.link.name == declared.name)
+                link::list(&group).iter().any(|link| link.link.name == declared.name)
             };
             for declared in group.spec.links.iter().filter(|link| !is_known(link)) {
                 is_complete = false;
                 let name = &declared.name;
                 runtime::print_error!("the operator has not seen the link to `{name}` yet");
+            }
+            if !link::list(&group).is_empty() {
+                let now = diagnosis::unix_now();
+                let operator = fetch_operator_objects(&connection).await?;
+                let mut problems = health::read(&group, now);
+                problems.retain(|problem| {
+                    [REASON_STATUS_STALE, REASON_OPERATOR_TOO_OLD].contains(&&*problem.reason)
+                });
+                for problem in
+                    operator.check(&connection.namespace, now).into_iter().chain(problems)
+                {
+                    is_complete &= !problem.needs_attention();
+                    let site = group.spec.site.as_ref().map_or("this site", |site| &site.name);
+                    runtime::print_error!("warning: {site}: {}", problem.message);
+                }
             }
             links.extend_from_slice(link::list(&group));
         }
@@ -84,7 +103,7 @@ async fn show_status(
     if links.is_empty() && arguments.output.is_table() {
         runtime::print_error!("There are no links; `kubectl getvpn link add` creates one.");
     } else {
-        let rows = Vec::from_iter(links.iter().map(build_row));
+        let rows: Vec<_> = links.iter().map(build_row).collect();
         try_print!("{}", render(arguments.output, &rows, COLUMNS));
     }
     links.iter().for_each(print_warnings);
@@ -166,7 +185,8 @@ impl End {
             let annotations = Map::from_iter(
                 ANNOTATIONS.map(|key| (key.to_owned(), json!(changed.annotations().get(key)))),
             );
-            let (site, links) = (&changed.spec.site, &changed.spec.links);
+            let site = &changed.spec.site;
+            let links = &changed.spec.links;
             let version = &group.metadata.resource_version;
             (changed != *group).then(|| {
                 json!({
@@ -208,7 +228,7 @@ fn set_link(group: &mut GetVpnGroup, name: &str, declared: Option<(&Site, &Link)
 
 /// Returns the link to `name`, or `Err` if the operator has not seen the latest change.
 fn find_status<'a>(group: &'a GetVpnGroup, name: &str) -> Result<Option<&'a LinkStatus>, String> {
-    let observed = (group.status.as_ref()).map(|status| status.observed_generation);
+    let observed = group.status.as_ref().map(|status| status.observed_generation);
     if observed != group.metadata.generation {
         return Err("waiting for the operator".to_owned());
     }
@@ -217,8 +237,12 @@ fn find_status<'a>(group: &'a GetVpnGroup, name: &str) -> Result<Option<&'a Link
 
 /// Describes the state of a link's ends, without those that only wait for the other.
 fn describe_ends(links: &[&LinkStatus]) -> String {
-    let is_blocked = |link: &&&LinkStatus| {
-        link.reason != REASON_ESTABLISHED && link.message != link::describe_wait(&link.link.name)
+    let is_removed = links.iter().all(|link| !link.progress.is_declared);
+    let is_blocked = |link: &&&LinkStatus| match link.reason.as_str() {
+        REASON_ESTABLISHED => false,
+        link::REASON_MIGRATING => !link.progress.is_ready,
+        link::REASON_REMOVING => !(is_removed && link.progress.is_applied),
+        _ => true,
     };
     let describe = |link: &&LinkStatus| {
         let message = crds::text::to_single_line(&link.message);

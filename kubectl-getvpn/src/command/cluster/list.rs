@@ -104,7 +104,7 @@ impl ClusterSession {
             } else {
                 self.render_rows(list, &rows)
             };
-        try_print!("{}", String::from_iter(text.split_inclusive('\n').skip(skipped_lines)));
+        try_print!("{}", text.split_inclusive('\n').skip(skipped_lines).collect::<String>());
         if rows.is_empty() && self.output.is_table() {
             let noun = list.plural_name();
             match (group, self.connection.all_namespaces) {

@@ -139,7 +139,8 @@ impl ClusterSession {
 
     /// Prints the node agent's log lines for one member pod.
     async fn print_agent_log(&self, pod: &Pod, args: &LogsArgs) -> Result<ExitCode, CommandError> {
-        let (name, uid) = (pod.name_any(), pod.uid().unwrap_or_default());
+        let name = pod.name_any();
+        let uid = pod.uid().unwrap_or_default();
         let params = build_log_params(member::NODE_AGENT_CONTAINER_NAME, args);
         let find_agent = async || {
             let (namespace, agent) = member::find_node_agent(&self.connection, pod).await?;

@@ -57,15 +57,16 @@ impl ClusterSession {
             let dry_run = self.connection.dry_run();
             let is_rolled_back = |status: &MigrationStatus| status.last_handled_retry.is_some();
             if networks::migration_status(&group).is_some_and(is_rolled_back) {
-                (request_retry(&dry_run, &group).await).map_err(ClusterError::into_refusal)?;
+                request_retry(&dry_run, &group).await.map_err(ClusterError::into_refusal)?;
             }
             for member in &members {
                 if member.migration().is_some_and(is_rolled_back) {
-                    (request_retry(&dry_run, member).await).map_err(ClusterError::into_refusal)?;
+                    request_retry(&dry_run, member).await.map_err(ClusterError::into_refusal)?;
                 }
             }
         }
-        let (spec, mut rows) = (group.spec.migration.clone().unwrap_or_default(), Vec::new());
+        let spec = group.spec.migration.clone().unwrap_or_default();
+        let mut rows = Vec::new();
         if let Some(status) = networks::migration_status(&group) {
             let mut row = self.build_migration_row(&group, status, retry).await?;
             row["goal"] = json!(networks::target_step(&group));
@@ -96,7 +97,8 @@ impl ClusterSession {
         status: &MigrationStatus,
         retry: bool,
     ) -> Result<Value, ClusterError> {
-        let (namespace, name) = (object.namespace().unwrap_or_default(), object.name_any());
+        let namespace = object.namespace().unwrap_or_default();
+        let name = object.name_any();
         let state = match (&status.failure, &status.last_handled_retry) {
             (Some(_), Some(_)) if retry => {
                 request_retry(&self.connection, object).await?;

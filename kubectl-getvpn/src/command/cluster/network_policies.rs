@@ -28,8 +28,8 @@ impl ClusterSession {
         let connection = &self.connection;
         let policies: Vec<NetworkPolicy> = connection.list(None, "list NetworkPolicies").await?;
         let members: Vec<GroupMember> = connection.list(None, "list GroupMembers").await?;
-        let (mut groups, mut associations) =
-            (Vec::<GetVpnGroup>::new(), Vec::<SecurityAssociation>::new());
+        let mut groups = Vec::<GetVpnGroup>::new();
+        let mut associations = Vec::<SecurityAssociation>::new();
         for namespace in sorted_unique(members.iter().map(|it| GroupKey::from_member(it).namespace))
         {
             let namespaced = connection.with_namespace(namespace);
@@ -38,7 +38,8 @@ impl ClusterSession {
                 namespaced.list(None, "list SecurityAssociations").await,
             )?);
         }
-        let (groups, associations) = (Vec::from_iter(&groups), Vec::from_iter(&associations));
+        let groups = Vec::from_iter(&groups);
+        let associations = Vec::from_iter(&associations);
         let installation = Installation::find(connection).await?;
         let operator = OperatorPods {
             namespace: &installation.namespaced.namespace,
@@ -52,7 +53,8 @@ impl ClusterSession {
                 operator.namespace
             );
         }
-        let (hosts, mut companions) = (list_hosts(connection).await?, Vec::new());
+        let hosts = list_hosts(connection).await?;
+        let mut companions = Vec::new();
         for policies in policies.chunk_by(|a, b| a.metadata.namespace == b.metadata.namespace) {
             let namespace = policies.first().and_then(ResourceExt::namespace);
             let members: Vec<&GroupMember> = members

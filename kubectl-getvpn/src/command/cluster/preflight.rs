@@ -70,9 +70,8 @@ impl ClusterSession {
         let mut plugin_policies = Vec::new();
         for namespace in &namespaces {
             let found = find_plugin_policies(&self.connection, &policies, namespace).await?;
-            plugin_policies.extend(
-                (found.describe_bypass(false)).map(|bypass| (namespace.name_any(), bypass)),
-            );
+            plugin_policies
+                .extend(found.describe_bypass(false).map(|bypass| (namespace.name_any(), bypass)));
         }
         Ok(ClusterState {
             plugin_policies,

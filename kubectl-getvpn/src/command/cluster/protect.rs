@@ -21,6 +21,7 @@ use std::process::ExitCode;
 use std::time::Instant;
 
 use crds::v1alpha1::{GetVpnGroup, GroupMember, MemberPlacement};
+use operator_core::member_status::CONDITION_INJECTION_ALLOWED;
 use operator_core::pods::namespace_protection::DEFAULT_GROUP_MEMBER_NAME;
 use operator_core::resources::group_member::pods::runs_member;
 use runtime::clock;
@@ -73,14 +74,18 @@ impl ClusterSession {
         changes.allow_namespaces(connection).await?;
         let subject = format!("group {}", plan.group);
         let is_ready = async || {
-            let status = fetch_current_status::<GetVpnGroup>(&group_connection, name).await?;
-            if arguments.keying.is_some() && progress::check_group_serves(&status).is_ok() {
+            let status = fetch_current_status::<GetVpnGroup>(&group_connection, name)
+                .await?
+                .unwrap_or_default();
+            if arguments.keying.is_some()
+                && progress::check_group_serves(&status.conditions).is_ok()
+            {
                 let associations = keying::list_changeable(&group_connection, name).await?;
-                if !associations.iter().all(|it| keying::is_in_policy(it, &status)) {
+                if !associations.iter().all(|it| keying::is_in_policy(it, Some(&status))) {
                     return Ok(Err("the policy does not have the new keying yet".to_owned()));
                 }
             }
-            Ok(progress::check_group_serves(&status))
+            Ok(progress::check_group_serves(&status.conditions))
         };
         if !wait_until(&subject, deadline, is_ready).await? {
             return Ok(exit_code_for_checks(false));
@@ -91,7 +96,8 @@ impl ClusterSession {
         {
             return Ok(exit_code_for_checks(false));
         }
-        let (mut done, mut nodes) = (true, UnreadyNodes::default());
+        let mut done = true;
+        let mut nodes = UnreadyNodes::default();
         for namespace in namespaces {
             let namespaced = connection.with_namespace(namespace);
             done &= wait_until(&format!("pods of {namespace}"), deadline, async || {
@@ -125,6 +131,10 @@ impl ClusterSession {
         {
             try_println!("{}", multicast::describe(&associations, &arguments.multicast));
         }
+        // The key servers may be electing a primary, which the summary would call a failure.
+        if done && is_ready().await?.is_err() {
+            done = wait_until(&subject, deadline, is_ready).await?;
+        }
         done = done && summary::print_summary(connection, &plan.group, namespaces).await?;
         Ok(exit_code_for_checks(done))
     }
@@ -136,12 +146,12 @@ async fn add_sidecars(
     namespaces: &BTreeSet<String>,
     deadline: Instant,
 ) -> Result<bool, CommandError> {
-    let namespaces = Vec::from_iter(namespaces.iter().map(|it| connection.with_namespace(it)));
+    let namespaces: Vec<_> = namespaces.iter().map(|it| connection.with_namespace(it)).collect();
     for namespaced in &namespaces {
         let is_allowed = async || {
             let status =
                 fetch_current_status::<GroupMember>(namespaced, DEFAULT_GROUP_MEMBER_NAME).await?;
-            Ok(check_condition(&status, "InjectionAllowed"))
+            Ok(check_condition(&status.unwrap_or_default().conditions, CONDITION_INJECTION_ALLOWED))
         };
         let subject = format!("injection in {}", namespaced.namespace);
         if !wait_until(&subject, deadline, is_allowed).await? {

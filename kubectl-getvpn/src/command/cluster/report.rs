@@ -1,10 +1,11 @@
 //! The `edges` and `report` commands.
 
 use std::process::ExitCode;
+use std::time::Duration;
 
 use crds::v1alpha1::{GroupMember, Relation};
 use kube::ResourceExt;
-use operator_core::traffic::verdict::Answer;
+use operator_core::traffic::verdict::{Answer, awaits_first_period, judge};
 
 use super::ClusterSession;
 use crate::cli::{Check, OutputFormat, ReportArgs};
@@ -15,17 +16,19 @@ use crate::cluster::table::{align_columns, render_structured};
 use crate::command::{CommandError, exit_code_for_checks};
 use crate::report::history::History;
 use crate::report::traffic::{Conversation, Traffic};
-use crate::report::{Report, graph, list_members};
+use crate::report::{Report, fetch_traffic, graph, list_members};
+
+const POLL_INTERVAL: Duration = Duration::from_secs(2);
 
 impl ClusterSession {
     pub(super) async fn show_edges(&self) -> Result<ExitCode, CommandError> {
-        let (_, members) = list_members(&self.connection).await?;
+        let (scope, members) = list_members(&self.connection).await?;
         if members.is_empty() {
             return Err(CommandError::usage_error(
                 "there is no GroupMember, so no traffic is counted; choose namespaces with -n or -A, or run `kubectl getvpn protect`",
             ));
         }
-        let traffic = Traffic::new(&members);
+        let traffic = fetch_traffic(&scope, &members).await?;
         let text = match self.output {
             OutputFormat::Dot => graph::to_dot(&traffic),
             OutputFormat::Mermaid => graph::to_mermaid(&traffic),
@@ -43,22 +46,35 @@ impl ClusterSession {
         &self,
         arguments: &ReportArgs,
     ) -> Result<ExitCode, CommandError> {
-        let (scope, members) = list_members(&self.connection).await?;
+        let (scope, mut members) = list_members(&self.connection).await?;
         if arguments.check.is_some() && scope.all_namespaces != self.connection.all_namespaces {
             return Err(CommandError::usage_error(
                 "--check cannot read all namespaces; choose one with -n",
             ));
         }
+        if arguments.check.is_some() && is_too_early(&members) {
+            runtime::print_error!("note: waiting for the first counts of the period");
+            while is_too_early(&members) {
+                tokio::time::sleep(POLL_INTERVAL).await;
+                (_, members) = list_members(&self.connection).await?;
+            }
+        }
         let history = fetch_history(&scope, &members, arguments).await?;
-        let traffic = Traffic::new(&members);
+        let traffic = fetch_traffic(&scope, &members).await?;
         let mut text = render_summary(&traffic, history.as_ref());
         let was_yes = history.iter().all(|past| past.answer() == Answer::Yes);
+        let has_passed = match arguments.check {
+            None => true,
+            Some(Check::Members) => was_yes && traffic.judgement.answer == Answer::Yes,
+            Some(Check::All) => was_yes && traffic.has_passed(),
+        };
         match self.output {
             OutputFormat::File(path) => {
-                let report = Report::fetch(&scope, &members, history).await;
-                let content = match path.to_lowercase().ends_with(".json") {
-                    true => render_structured(OutputFormat::Json, &report.to_json()),
-                    false => report.to_html(),
+                let report = Report::fetch(&scope, &members, traffic, history).await;
+                let content = if path.to_lowercase().ends_with(".json") {
+                    render_structured(OutputFormat::Json, &report.to_json())
+                } else {
+                    report.to_html()
                 };
                 std::fs::write(path, content)
                     .map_err(ClusterError::wrap_io_error("write", path))?;
@@ -66,17 +82,23 @@ impl ClusterSession {
             }
             output if output.is_table() => text += "For the whole report, add `-o report.html`.\n",
             output => {
-                let report = Report::fetch(&scope, &members, history).await;
+                let report = Report::fetch(&scope, &members, traffic, history).await;
                 text = render_structured(output, &report.to_json());
             }
         }
         try_print!("{text}");
-        Ok(exit_code_for_checks(match arguments.check {
-            None => true,
-            Some(Check::Members) => was_yes && traffic.judgement.answer == Answer::Yes,
-            Some(Check::All) => was_yes && traffic.has_passed(),
-        }))
+        Ok(exit_code_for_checks(has_passed))
     }
+}
+
+/// Returns whether waiting can turn the verdict into a yes. Missing counts keep a period from
+/// beginning, so they end the wait too.
+fn is_too_early(members: &[GroupMember]) -> bool {
+    let now = crate::report::now();
+    let judgement = judge(members, now);
+    judgement.answer == Answer::Unknown
+        && judgement.missing_members == 0
+        && members.iter().any(|member| awaits_first_period(member, now))
 }
 
 async fn fetch_history(
@@ -92,7 +114,7 @@ async fn fetch_history(
         labels.push(("workload_namespace".to_owned(), scope.namespace.clone()));
     }
     let namespaces = members.iter().filter_map(ResourceExt::namespace);
-    (History::fetch(&Prometheus::new(url)?, &labels, namespaces, length).await).map(Some)
+    History::fetch(&Prometheus::new(url)?, &labels, namespaces, length).await.map(Some)
 }
 
 fn render_table(columns: &[&str], rows: impl Iterator<Item = Vec<String>>) -> String {

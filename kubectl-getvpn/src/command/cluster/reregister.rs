@@ -117,7 +117,8 @@ where
         async move { (pod, registration.await) }
     });
     let mut results = futures::stream::iter(pending).buffer_unordered(MAX_CONCURRENT_REGISTRATIONS);
-    let (mut done, mut failed) = (0_usize, 0_usize);
+    let mut done = 0_usize;
+    let mut failed = 0_usize;
     while let Some((pod, result)) = results.next().await {
         match result {
             Ok(()) => {
@@ -212,7 +213,8 @@ mod tests {
     async fn limits_concurrency_and_continues_after_failure() {
         let pods: Vec<String> =
             (0..3 * MAX_CONCURRENT_REGISTRATIONS).map(|number| number.to_string()).collect();
-        let (in_flight, max_in_flight) = (&Cell::new(0_usize), &Cell::new(0_usize));
+        let in_flight = &Cell::new(0_usize);
+        let max_in_flight = &Cell::new(0_usize);
         let mut reported: Vec<String> = Vec::new();
         let failed = reregister_pods_concurrently(
             &pods,

@@ -98,10 +98,12 @@ impl ClusterSession {
                 "there is no GetVpnGroup in {scope}; `kubectl getvpn groups -A` lists all groups"
             ))),
             several => {
-                let argument = |group: &GroupKey<'_>| match group.namespace == connection.namespace
-                {
-                    true => group.name.to_owned(),
-                    false => format!("{} -n {}", group.name, group.namespace),
+                let argument = |group: &GroupKey<'_>| {
+                    if group.namespace == connection.namespace {
+                        group.name.to_owned()
+                    } else {
+                        format!("{} -n {}", group.name, group.namespace)
+                    }
                 };
                 let names: Vec<String> = several.iter().map(argument).collect();
                 Err(ClusterError::Usage(format!(

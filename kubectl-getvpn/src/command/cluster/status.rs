@@ -1,20 +1,22 @@
 //! The `status` and `encrypt-status` commands.
 
+use std::collections::BTreeMap;
 use std::process::ExitCode;
 
 use crds::member_report::format_flow;
-use crds::v1alpha1::{GroupMember, Keying, LinkStatus};
+use crds::v1alpha1::{GetVpnGroup, GroupMember, Keying, Problem};
 use kube::ResourceExt;
+use operator_core::health::{self, REASON_STATUS_STALE, Recorder};
 use operator_core::link::is_link_group;
 use operator_core::objects::list_utils::{array_items, sorted_unique};
 use operator_core::resources::group_sharing::GroupKey;
 use operator_core::traffic::verdict::Answer;
-use serde::Deserialize;
 use serde_json::{Value, json};
 
 use super::{ClusterSession, link};
-use crate::cluster::diagnosis::diagnose_group;
-use crate::cluster::error::ClusterError;
+use crate::cluster::diagnosis::{self, NamespaceSnapshot, Resource};
+use crate::cluster::diagnosis_context::{fetch_operator_objects, record_agents};
+use crate::cluster::error::{ClusterError, describe_api_error};
 use crate::cluster::keying;
 use crate::cluster::table::{self, Column, render, render_section, render_structured};
 use crate::cluster::{addresses, member, object_reference, resources};
@@ -52,7 +54,8 @@ impl ClusterSession {
         &self,
         name: Option<String>,
     ) -> Result<ExitCode, CommandError> {
-        let (mut groups, mut objects) = (Vec::new(), Vec::new());
+        let mut groups = Vec::new();
+        let mut objects = Vec::new();
         if self.connection.all_namespaces && name.is_none() {
             let all = resources::list_groups(&self.connection, None).await?;
             for group in all.iter().filter(|group| !is_link_group(group)) {
@@ -83,24 +86,26 @@ impl ClusterSession {
     async fn fetch_encryption(
         &self,
         group: &str,
-        object: &Value,
+        object: &GetVpnGroup,
     ) -> Result<(Value, Traffic), ClusterError> {
-        let (connection, namespaces) = (&self.connection, &object["status"]["namespaces"]);
-        let is_shared = array_items(namespaces).any(|it| *it != connection.namespace);
+        let connection = &self.connection;
+        let status = object.status.as_ref();
+        let mut namespaces = status.into_iter().flat_map(|status| &status.namespaces).flatten();
+        let is_shared = namespaces.any(|name| *name != connection.namespace);
         let scope = if is_shared { connection.with_all_namespaces() } else { connection.clone() };
         let mut members: Vec<GroupMember> = scope.list(None, "list GroupMembers").await?;
         members.retain(|it| {
             GroupKey::from_member(it) == GroupKey { namespace: &connection.namespace, name: group }
         });
         let associations = list_associations(connection, group).await?;
-        let traffic = Traffic::new(&members);
+        let mut traffic = Traffic::new(&members);
+        traffic.judgement.add_lost_namespaces(health::Subject::from(object).stored_problems());
         let mut summary = traffic.summary();
         summary["ciphers"] = json!(sorted_unique(
             associations
                 .iter()
                 .map(|it| { table::format_json_value(&json!(it.spec.transform.encryption)) })
         ));
-        let status = &object["status"];
         summary["keying"] =
             json!(sorted_unique(associations.iter().map(|it| match it.spec.transform.keying {
                 Keying::Group => "Group",
@@ -110,11 +115,57 @@ impl ClusterSession {
         Ok((summary, traffic))
     }
 
+    /// Returns the problems of a group, its GroupMembers and its key servers.
+    async fn list_problems(
+        &self,
+        group: &GetVpnGroup,
+        members: &kube::Result<Vec<GroupMember>>,
+        key_servers: Vec<Value>,
+    ) -> Result<Vec<Problem>, ClusterError> {
+        let connection = &self.connection;
+        let now = diagnosis::unix_now();
+        let operator = fetch_operator_objects(connection).await?.check(&connection.namespace, now);
+        let mut problems = Vec::new();
+        for object in members.iter().flatten() {
+            let name = member::namespace_relative_name(connection, object);
+            for mut problem in health::read(object, now) {
+                problem.object = format!("GroupMember/{name}");
+                problems.push(problem);
+            }
+        }
+        problems.retain(|problem| operator.is_none() || problem.reason != REASON_STATUS_STALE);
+        if let Err(error) = members {
+            let error = describe_api_error(error);
+            let message =
+                format!("cannot list the GroupMembers, so they were not checked: {error}");
+            let remedy = "run the command with permission to `list` groupmembers";
+            let mut recorder = Recorder::new("GetVpnGroup", &group.name_any(), &mut problems);
+            recorder.add_warning("GroupMembersUnread", &message, remedy);
+        }
+        let snapshot = NamespaceSnapshot {
+            resources: vec![Resource::parse(json!(group))],
+            key_servers,
+            operator_finding: operator,
+            now,
+            ..NamespaceSnapshot::default()
+        };
+        let mut snapshots = BTreeMap::from([(connection.namespace.clone(), snapshot)]);
+        record_agents(connection, &mut snapshots).await?;
+        problems.extend(snapshots.values().flat_map(diagnosis::diagnose));
+        health::sort(&mut problems);
+        diagnosis::remove_repetitions(&mut problems, |problem| problem);
+        for problem in &mut problems {
+            problem.message =
+                addresses::replace_ips_with_pod_names(connection, &problem.message).await;
+        }
+        Ok(problems)
+    }
+
     /// Prints the status, or returns it if the output format is structured.
     async fn show_status(&self, group: &str) -> Result<Option<Value>, CommandError> {
         let connection = &self.connection;
-        let object =
-            &resources::fetch_group_rows(connection, Some(group)).await?.pop().unwrap_or_default();
+        let object = &resources::get_group(connection, group).await?;
+        let group_members = resources::fetch_group_members(connection, object).await;
         let (encryption, traffic) = match self.fetch_encryption(group, object).await {
             Ok((encryption, traffic)) => (encryption, Some(traffic)),
             Err(error) => (json!({ "verdict": format!("unknown: {error}") }), None),
@@ -124,9 +175,11 @@ impl ClusterSession {
         let members = resources::fetch_member_rows(connection, Some(group)).await;
         let members_error = members.as_ref().err().map(ToString::to_string);
         let members = members.unwrap_or_default();
+        let problems = self.list_problems(object, &group_members, servers.clone()).await?;
+        let row = resources::build_group_row(connection, object, Some(&group_members));
         if self.output.is_structured() {
             return Ok(Some(json!({
-                "encryption": encryption, "group": object, "keyServers": servers, "members": members, "membersError": members_error,
+                "encryption": encryption, "group": row, "problems": problems, "keyServers": servers, "members": members, "membersError": members_error,
             })));
         }
         let cell = |pointer| table::format_cell(&encryption, pointer);
@@ -134,38 +187,36 @@ impl ClusterSession {
         let mut lines = vec![("Verdict", verdict.map_or(cell("/verdict"), str::to_owned))];
         let reasons = traffic.iter().flat_map(Traffic::describe_reasons);
         let notes = reasons.chain(traffic.iter().filter_map(Traffic::describe_exclusions));
+        let notes = notes.chain(traffic.iter().filter_map(Traffic::describe_border));
         lines.extend(notes.map(|note| ("", note)));
         lines.extend([("Cipher", cell("/ciphers")), ("Keying", cell("/keying"))]);
         try_println!("{}", render_section("Encryption", &lines));
-        let text = |pointer: &str| {
-            table::format_json_value(object.pointer(pointer).unwrap_or(&Value::Null))
-        };
-        let name = format!("{}/{group} (id {})", connection.namespace, text("/spec/groupID"));
-        let policy = format!(
-            "revision {}, {} permit rules, {} security associations",
-            text("/status/policy/revision"),
-            text("/status/policy/permitRules"),
-            text("/status/policy/securityAssociations")
-        );
-        let keys = format!(
-            "epoch {}, last rekey {} (acknowledged {}), next {}",
-            text("/status/keys/epoch"),
-            text("/status/keys/lastRekeyTime"),
-            text("/status/keys/lastRekeyAcknowledged"),
-            text("/status/keys/nextRekeyTime")
-        );
+        let status = object.status.clone().unwrap_or_default();
+        let name = format!("{}/{group} (id {})", connection.namespace, object.spec.group_id);
+        let policy = status.policy.map(|policy| {
+            format!(
+                "revision {}, {} permit rules, {} security associations",
+                policy.revision, policy.permit_rules, policy.security_associations
+            )
+        });
+        let keys = status.keys.map(|keys| {
+            format!(
+                "epoch {}, last rekey {} (acknowledged {}), next {}",
+                keys.epoch,
+                table::format_value(&keys.last_rekey_time),
+                table::format_value(&keys.last_rekey_acknowledged),
+                table::format_value(&keys.next_rekey_time)
+            )
+        });
         let mut lines = vec![
             ("Name", name),
-            ("Ready", text("/ready")),
-            ("Rekey", text("/spec/rekey/transport")),
-            ("Policy", policy),
-            ("Keys", keys),
-            ("Signing key", text("/status/signingKey/fingerprint")),
+            ("Ready", table::format_cell(&row, "/ready")),
+            ("Rekey", table::format_value(&object.spec.rekey.transport)),
+            ("Policy", table::format_value(&policy)),
+            ("Keys", table::format_value(&keys)),
+            ("Signing key", table::format_value(&status.signing_key.map(|key| key.fingerprint))),
         ];
-        if object["status"]["namespaces"].is_array() {
-            let names = array_items(&object["status"]["namespaces"]).map(table::format_json_value);
-            lines.push(("Namespaces", Vec::from_iter(names).join(", ")));
-        }
+        lines.extend(status.namespaces.map(|names| ("Namespaces", names.join(", "))));
         try_println!("{}", render_section("Group", &lines));
         try_println!(
             "Key servers\n{}",
@@ -175,16 +226,17 @@ impl ClusterSession {
             Some(error) => try_println!("Members\n  {error}\n"),
             None => try_println!(
                 "Members {}\n{}",
-                text("/status/members/summary"),
+                table::format_value(&status.members.map(|members| members.summary)),
                 render(self.output, &members, resources::MEMBER_COLUMNS)
             ),
         }
-        let links = Vec::<LinkStatus>::deserialize(&object["status"]["links"]).unwrap_or_default();
+        let links = status.links;
         if !links.is_empty() {
-            let rows = Vec::from_iter(links.iter().map(link::build_row));
+            let rows: Vec<_> = links.iter().map(link::build_row).collect();
             try_println!("Links\n{}", render(self.output, &rows, link::COLUMNS));
         }
-        let findings = diagnose_group(object, servers);
+        let (findings, notes): (Vec<_>, Vec<_>) =
+            problems.iter().partition(|problem| diagnosis::prevents_all_clear(problem));
         try_println!("Needs attention");
         if traffic.is_some_and(|traffic| traffic.judgement.answer == Answer::No) {
             try_println!("  the verdict is no, for the reasons under Encryption");
@@ -192,8 +244,11 @@ impl ClusterSession {
         } else if findings.is_empty() {
             try_println!("  nothing");
         }
-        for finding in findings {
-            try_println!("  {}: {}", finding.object, finding.message);
+        for (index, finding) in findings.iter().chain(&notes).enumerate() {
+            if index == findings.len() {
+                try_println!("\nNotes");
+            }
+            try_println!("  {}: {}", finding.object, diagnosis::describe(finding));
             try_println!("    {}", finding.remedy);
         }
         Ok(None)
@@ -207,7 +262,8 @@ impl ClusterSession {
             try_print!("{}", render_structured(self.output, &state));
             return Ok(ExitCode::SUCCESS);
         }
-        let (firewall, packets) = (&state["guard"], &state["packets"]);
+        let firewall = &state["guard"];
+        let packets = &state["packets"];
         let lines = [
             ("Ready", format_readiness(&state)),
             (

@@ -135,7 +135,7 @@ impl Uninstall {
     async fn check_permissions(&self) -> Result<(), ClusterError> {
         let found = &self.found;
         let mut permissions = Permissions::default();
-        let deleted = (found.parts.iter().chain(&found.crds)).chain(self.list_deleted_keys());
+        let deleted = found.parts.iter().chain(&found.crds).chain(self.list_deleted_keys());
         for object in deleted {
             permissions.add_resource(&object.resource, &["delete"], &object.scope());
         }
@@ -226,7 +226,8 @@ impl Uninstall {
         } else {
             let namespaces = self.found.list_protected_namespaces();
             let namespaces = namespaces.iter().map(|name| system.with_namespace(name));
-            restart_workloads(Vec::from_iter(namespaces), runs_sidecar_member, deadline).await?;
+            restart_workloads(namespaces.collect::<Vec<_>>(), runs_sidecar_member, deadline)
+                .await?;
         }
         // From here on, a member would be cut off.
         let have_left = async || {
@@ -258,7 +259,7 @@ impl Uninstall {
         }
         if self.deletes_namespace() {
             let namespaces = Api::<Namespace>::all(system.client.clone());
-            (system.delete(&namespaces, &system.namespace, "delete the namespace")).await?;
+            system.delete(&namespaces, &system.namespace, "delete the namespace").await?;
         } else if self.found.admits_agents {
             set_pod_security(system, None).await?;
         }

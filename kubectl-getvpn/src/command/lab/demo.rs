@@ -61,7 +61,8 @@ fn run_steps(files: Vec<PathBuf>) -> Result<bool> {
     fail_if_interrupted()?;
     let members = rig.members();
     let [first, second, ..] = members.as_slice() else { bail!("the demo needs two members") };
-    let (first, second) = (first.name.clone(), second.name.clone());
+    let first = first.name.clone();
+    let second = second.name.clone();
     let watch = rig.start_audit()?;
 
     progress.begin_step("ping every pair");
@@ -108,7 +109,9 @@ fn run_steps(files: Vec<PathBuf>) -> Result<bool> {
     for (step, report, note) in
         [("rekey under traffic", rekeys, rekeyed), ("loss of the primary", loss, taken_over)]
     {
-        let (sent, lost, gap) = (report.sent, report.lost(), report.max_gap.as_millis());
+        let sent = report.sent;
+        let lost = report.lost();
+        let gap = report.max_gap.as_millis();
         try_println!("{step:<22}{sent:>10}{lost:>8}{gap:>11} ms  {note}");
     }
     try_println!(

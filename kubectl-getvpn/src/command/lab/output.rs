@@ -164,7 +164,7 @@ fn render_member_table(members: &[Value], groups: &[(u32, &str)], wide: bool) ->
                         format_json_value(&it["phase"])
                     )
                 };
-                row.push(Vec::from_iter(array_items(&group["trafficKeys"]).map(key)).join(","));
+                row.push(array_items(&group["trafficKeys"]).map(key).collect::<Vec<_>>().join(","));
             }
             rows.push(row);
         }

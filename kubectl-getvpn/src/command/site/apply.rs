@@ -21,9 +21,11 @@ pub(super) async fn apply(
     prune: bool,
 ) -> Result<(), CommandError> {
     let policies = resources.groups.iter().map(|group| resources.build_policy(&group.name_any()));
-    let (policies, servers) = (policies.collect::<Result<Vec<_>, _>>()?, site.connect()?);
+    let policies = policies.collect::<Result<Vec<_>, _>>()?;
+    let servers = site.connect()?;
     let primary = admin::wait_for_primary(&servers, "a primary", |_| true).await?;
-    let (mut forgotten, mut new_groups) = (Vec::new(), BTreeSet::new());
+    let mut forgotten = Vec::new();
+    let mut new_groups = BTreeSet::new();
     for policy in &policies {
         let old = servers.send_request_to_server(&primary, async |client| {
             match client.policy(&policy.name).await {
@@ -40,7 +42,7 @@ pub(super) async fn apply(
         let sources = site.records.sources.get(&policy.name);
         let running = old.iter().flat_map(|old| &old.security_associations);
         let recorded = sources.into_iter().flat_map(BTreeMap::keys);
-        let mut removed = BTreeSet::from_iter(running.map(|it| &it.name).chain(recorded));
+        let mut removed: BTreeSet<_> = running.map(|it| &it.name).chain(recorded).collect();
         removed.retain(|name| {
             resources.security_associations.iter().all(|it| it.name_any() != **name)
         });

@@ -27,7 +27,8 @@ pub(super) async fn evict(
 
 /// Evicts a gateway from all groups, because its credentials may be good for any of them.
 async fn evict_everywhere(site: &mut Site, name: &str) -> Result<ExitCode, CommandError> {
-    let (servers, mut code) = (site.connect()?, ExitCode::SUCCESS);
+    let servers = site.connect()?;
+    let mut code = ExitCode::SUCCESS;
     // A key server that has just been added knows no group.
     let statuses = servers.fetch_statuses().await.into_iter().filter_map(|it| it.1.ok());
     let newest = statuses.max_by_key(|it| it.applied_index);
@@ -89,13 +90,14 @@ pub(super) async fn admit(
     group: String,
     member: String,
 ) -> Result<(), CommandError> {
-    let (servers, identity) = (site.connect()?, site.resolve_member_identity(member));
+    let servers = site.connect()?;
+    let identity = site.resolve_member_identity(member);
     if site.was_revoked(&identity) {
         tokio::time::sleep(RELOAD_TIME).await;
         let mut outdated = site.fetch_installed_certificates()?;
         outdated.retain(|_, it| it.as_ref().is_none_or(|it| !it.is_current));
         if !outdated.is_empty() {
-            let names = Vec::from_iter(outdated.into_keys()).join(", ");
+            let names = outdated.into_keys().collect::<Vec<_>>().join(", ");
             return Err(CommandError::usage_error(format!(
                 "{names} may still accept the revoked credentials of {identity}; every key server must run with its current files first"
             )));

@@ -252,7 +252,8 @@ pub(super) fn parse_ports(words: &mut WordCursor<'_>) -> Result<Vec<(u16, u16)>,
     let ranges = if words.consume_keyword("eq") {
         numbers(words)?.iter().map(|port| (*port, *port)).collect()
     } else if words.consume_keyword("range") {
-        let (first, last) = (number(words)?, number(words)?);
+        let first = number(words)?;
+        let last = number(words)?;
         vec![(first.min(last), first.max(last))]
     } else if words.consume_keyword("gt") {
         let first = number(words)?.checked_add(1).ok_or(EMPTY_PORT_RANGE)?;

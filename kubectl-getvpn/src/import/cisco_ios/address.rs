@@ -16,7 +16,8 @@ pub(super) fn any_address_prefix(ipv6: bool) -> IpNet {
 /// non-contiguous mask expands to several prefixes. Returns `None` if there would be more than
 /// [`MAX_EXPANDED_PREFIXES`].
 pub(super) fn wildcard_mask_to_prefixes(address: Ipv4Addr, mask: Ipv4Addr) -> Option<Vec<IpNet>> {
-    let (address, mask) = (u32::from(address), u32::from(mask));
+    let address = u32::from(address);
+    let mask = u32::from(mask);
     let trailing = mask.trailing_ones();
     let length = u8::try_from(32_u32.saturating_sub(trailing)).ok()?;
     let mut starts = vec![address & !mask];

@@ -67,7 +67,9 @@ pub(super) fn parse_devices(
 impl DeviceParser<'_> {
     fn parse_command(&mut self, statement: &Statement) {
         let word = |index| statement.word(index).to_ascii_lowercase();
-        let (first, second, third) = (word(0), word(1), word(2));
+        let first = word(0);
+        let second = word(1);
+        let third = word(2);
         match (first.as_str(), second.as_str(), third.as_str()) {
             ("hostname", name, _) if !name.is_empty() => {
                 self.device.hostname = Some(statement.word(1).to_owned());

@@ -23,7 +23,8 @@ pub(super) fn parse_services(words: &[String]) -> Result<Vec<ProtocolAndPorts>, 
     } else {
         vec![port::parse_protocol(word, false).ok_or("unknown protocol")?]
     };
-    let (mut source_ports, mut destination_ports) = (Vec::new(), Vec::new());
+    let mut source_ports = Vec::new();
+    let mut destination_ports = Vec::new();
     if protocols.contains(&Some(TCP)) || protocols.contains(&Some(UDP)) {
         if words.consume_keyword("source") {
             source_ports = parse_ports(&mut words)?;

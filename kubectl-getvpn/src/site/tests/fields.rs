@@ -140,7 +140,8 @@ fn find_silent_fields(
     samples: &[Value],
     run: impl Fn(&ValidatedManifests) -> (String, Vec<String>),
 ) -> BTreeSet<String> {
-    let (mut all, mut noticed) = (BTreeSet::new(), BTreeSet::from(EXPLAINED.map(str::to_owned)));
+    let mut all = BTreeSet::new();
+    let mut noticed = BTreeSet::from(EXPLAINED.map(str::to_owned));
     for sample in samples {
         let (before, _) = run(&to_resources(sample).expect("a valid sample"));
         assert!(!before.contains("Err("), "{before}");
@@ -162,11 +163,12 @@ fn find_silent_fields(
 }
 
 fn build_site(resources: &ValidatedManifests) -> (String, BTreeSet<String>) {
-    let (mut site, mut notes) = (Site::default(), BTreeSet::new());
+    let mut site = Site::default();
+    let mut notes = BTreeSet::new();
     super::set_key_servers(&mut site, &[10, 11]);
     let gateways = site
         .build_gateways(resources, &mut notes)
-        .map(|all| Value::from_iter(all.iter().map(|it| json!(it.config))));
+        .map(|all| all.iter().map(|it| json!(it.config)).collect::<Value>());
     (format!("{:?} {gateways:?}", resources.build_policy("wan")), notes)
 }
 

@@ -61,7 +61,8 @@ fn map_lines(change: impl Fn(&str) -> String) -> String {
 }
 
 fn assert_same(form: &str, bytes: &[u8]) {
-    let (found, expected) = (import_bytes(bytes), import_bytes(RUNNING_CONFIG.as_bytes()));
+    let found = import_bytes(bytes);
+    let expected = import_bytes(RUNNING_CONFIG.as_bytes());
     assert!(found == expected, "{form}: is\n{found}\nand not\n{expected}");
 }
 
@@ -237,5 +238,5 @@ fn priorities_above_100_keep_their_order() {
         [("hub", &first), ("spare", &second)].map(|(name, text)| IosConfigFile { name, text });
     let yaml = yaml_without_comments(&cisco_ios::convert(&files));
     let priorities = yaml.lines().filter_map(|line| line.trim().strip_prefix("priority: "));
-    assert_eq!(Vec::from_iter(priorities), ["99", "100"], "{yaml}");
+    assert_eq!(priorities.collect::<Vec<_>>(), ["99", "100"], "{yaml}");
 }

@@ -16,7 +16,7 @@ const MEMBER_CONFIG: &str = "hostname R\ncrypto gdoi group MINE\n identity numbe
 fn import_samples(names: &[&str]) -> Option<(ImportOutput, Vec<Router>)> {
     let texts: Vec<String> = names.iter().map(|name| read_sample(name)).collect();
     let files = names.iter().copied().zip(texts.iter().map(String::as_str));
-    import_for_routers(&Vec::from_iter(files), &["10.1.0.1"]).ok()
+    import_for_routers(&files.collect::<Vec<_>>(), &["10.1.0.1"]).ok()
 }
 
 fn import_pair(key_server: &str, member: &str) -> (ImportOutput, Vec<Router>) {
@@ -76,11 +76,12 @@ fn resources_and_router_scripts_match_golden_files() {
 
 #[test]
 fn rollback_script_undoes_migration_script() {
-    let (server, member) =
-        (read_sample("01-key-server-unicast.cfg"), read_sample("03-member-fail-close.cfg"));
+    let server = read_sample("01-key-server-unicast.cfg");
+    let member = read_sample("03-member-fail-close.cfg");
     let member = member.replace("10.0.6.2\n", "10.0.6.2\n client rekey hash sha\n");
     let (_, routers) = import_pair(&server, &member);
-    let (migrate, rollback) = (routers[0].migrate.render(None), routers[0].rollback.render(None));
+    let migrate = routers[0].migrate.render(None);
+    let rollback = routers[0].rollback.render(None);
     // Use the importer to apply the scripts, since it interprets commands as a router does.
     let after = |commands: &str| {
         let text = format!("{member}{commands}");
@@ -112,7 +113,7 @@ fn a_router_gets_a_key_for_the_address_that_it_registers_from() {
             &format!("{MEMBER_CONFIG}{loopback}{extra_config}"),
         );
         let found = routers[0].addresses.iter().map(ToString::to_string);
-        assert_eq!(Vec::from_iter(found), expected, "{extra_config}");
+        assert_eq!(found.collect::<Vec<_>>(), expected, "{extra_config}");
         let warned = has_note(&import, Severity::Lost, "no fixed address");
         assert_eq!(warned, expected.is_empty(), "{extra_config}");
     }
@@ -126,7 +127,7 @@ fn peers_with_host_keys_are_routers_unless_they_are_key_servers() {
         "{keys}{}  redundancy\n   peer address ipv4 10.0.0.2\n",
         key_server_config(PERMIT_ALL_SITES)
     );
-    let names = Vec::from_iter(import_pair(&text, MEMBER_CONFIG).1.into_iter().map(|it| it.name));
+    let names: Vec<_> = import_pair(&text, MEMBER_CONFIG).1.into_iter().map(|it| it.name).collect();
     assert_eq!(names, ["r", "router-10-2-0-1"]);
 }
 
@@ -172,7 +173,7 @@ fn import_fails_instead_of_weakening_protection() {
     let server =
         |extra_config: &str| format!("{}{extra_config}", key_server_config(PERMIT_ALL_SITES));
     for (text, fragment) in [
-        (key_server_config(&String::from_iter(sites)), "needs 120 security associations"),
+        (key_server_config(&sites.collect::<String>()), "needs 120 security associations"),
         (server("  sa ipsec 2\n   match address ipv4 GONE\n"), "no access list `GONE`"),
         (key_server_config("access-list 101 deny ip any any\n"), "encrypts nothing"),
         (
@@ -200,7 +201,7 @@ fn identity_authorization_becomes_address_authorization() {
         format!("{}  authorization identity BRANCHES\n", key_server_config(PERMIT_ALL_SITES));
     let policy = first_group_policy(&assert_valid(&import_pair(&text, MEMBER_CONFIG).0));
     let addresses = policy.authorization.addresses.iter().map(ToString::to_string);
-    assert_eq!(Vec::from_iter(addresses), ["10.1.0.1/32"]);
+    assert_eq!(addresses.collect::<Vec<_>>(), ["10.1.0.1/32"]);
 }
 
 #[test]

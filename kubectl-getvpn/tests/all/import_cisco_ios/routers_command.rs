@@ -28,7 +28,7 @@ fn router_keys_are_unique_private_and_never_overwritten() {
     assert_eq!(mode(&out), 0o700);
     let files = fs::read_dir(&out).expect("a directory");
     let modes = files.map(|file| mode(&file.expect("a file").path()));
-    assert_eq!(Vec::from_iter(modes), [0o600; 6]);
+    assert_eq!(modes.collect::<Vec<_>>(), [0o600; 6]);
     let read = |name: &str| fs::read_to_string(out.join(name)).expect("a file");
     let table = read("psk.yaml");
     let entries: Vec<serde_json::Value> = serde_saphyr::from_str(&table).expect("YAML");

@@ -86,7 +86,7 @@ proptest! {
             (prop::sample::select(vec![6_u8, 17, 89, 1]), any::<[u8; 4]>(), 0_u16..20, 0_u16..20), 200),
     ) {
         let lines = entries.iter().map(|entry| format!("access-list 101 {}\n", entry.text()));
-        let text = key_server_config(&String::from_iter(lines));
+        let text = key_server_config(&lines.collect::<String>());
         let (import, routers) = match import_for_routers(&[("x", &text)], &[]) {
             Ok(result) => result,
             Err(blockers) => {
@@ -96,7 +96,7 @@ proptest! {
         };
         let manifests = assert_valid(&import);
         let policy = first_group_policy(&manifests);
-        let bypass = Vec::from_iter(manifests.members[0].spec.bypass.iter().map(outbound_rule));
+        let bypass: Vec<_> = manifests.members[0].spec.bypass.iter().map(outbound_rule).collect();
         let commands = routers[0].migrate.render(None);
         let mut notes = import.notes.iter().map(|note| &note.message);
         let widened = notes.any(|it| it.contains("encrypted too") || it.contains("is encrypted where later entries"));

@@ -59,7 +59,7 @@ pub(crate) fn import_for_routers(
         key_servers: parsed(&["192.0.2.10", "192.0.2.11"]),
         routers: parsed(routers),
     };
-    cisco_ios::convert_for_router_migration(&Vec::from_iter(sources), &addresses)
+    cisco_ios::convert_for_router_migration(&sources.collect::<Vec<_>>(), &addresses)
 }
 
 /// Imports `text` and asserts that the API server and the operator would accept the result.

@@ -21,7 +21,7 @@ impl Prometheus {
         std::fs::write(directory.path().join("prometheus.yml"), "").expect("written");
         let import = "tsdb create-blocks-from --max-block-duration=200h openmetrics samples data";
         let imported =
-            (Command::new("promtool").args(import.split(' '))).current_dir(&directory).output();
+            Command::new("promtool").args(import.split(' ')).current_dir(&directory).output();
         assert!(imported.expect("promtool").status.success());
         let listener = std::net::TcpListener::bind("127.0.0.1:0").expect("a port");
         let address = listener.local_addr().expect("bound");
@@ -75,7 +75,7 @@ fn history_has_each_verdict_and_shows_gaps() {
     let history = serde_json::from_str::<Value>(&output).expect(&errors)["history"].take();
     let periods = |index: usize| {
         let periods = history["namespaces"][index]["periods"].as_array();
-        Value::from_iter(periods.expect("a list").iter().map(|period| period["state"].clone()))
+        periods.expect("a list").iter().map(|period| period["state"].clone()).collect::<Value>()
     };
     assert_eq!(periods(0), json!(["gap"]));
     assert_eq!(periods(1), json!(["gap", "yes", "gap", "yes", "no", "yes"]));
@@ -90,7 +90,7 @@ fn history_has_each_verdict_and_shows_gaps() {
         ("-A --since=8h", 3, "the record is incomplete"),
         ("-nshop --since=8h --prometheus-label=pod=a", 3, "has no verdict"),
     ] {
-        let arguments = Vec::from_iter(arguments.split(' ').chain(["--check=members"]));
+        let arguments: Vec<_> = arguments.split(' ').chain(["--check=members"]).collect();
         let server = if arguments[0] == "-A" { &server } else { &only_shop };
         let (actual, output, errors) = report(server, &arguments);
         assert!(actual == code && output.contains(expected), "{output}{errors}");

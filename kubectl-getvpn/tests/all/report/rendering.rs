@@ -92,8 +92,8 @@ fn serve_workloads(namespaces: u64, workloads: u64) -> ApiServer {
                 77_777 * (1 + space + to),
             )
         };
-        let mut edges =
-            Vec::from_iter((0..workloads).map(|it| call(it / 3, space, it, "Encrypted")));
+        let mut edges: Vec<_> =
+            (0..workloads).map(|it| call(it / 3, space, it, "Encrypted")).collect();
         edges.push(call(1, space / 4, 0, "Encrypted"));
         if space == 0 {
             edges.extend([

@@ -37,7 +37,7 @@ pub fn plan_companions(
         return plan;
     }
     let members = view.settings(namespace).catalog().members.all();
-    let members = Vec::from_iter(members.filter(|member| !is_gateway(member)));
+    let members: Vec<_> = members.filter(|member| !is_gateway(member)).collect();
     let has_member_pods = || {
         let mut pods = view.identities(Selection::Namespace(namespace)).into_iter();
         pods.any(|pod| pod.is_member_pod() && !pod.is_finished)
@@ -49,7 +49,8 @@ pub fn plan_companions(
             let Some(options) = build_options(view, operator, member, &members) else {
                 return plan;
             };
-            for companion in (policies.iter())
+            for companion in policies
+                .iter()
                 .filter_map(|policy| build_vpn_traffic_policy_with_owner_ref(policy, &options))
             {
                 let existing =
@@ -61,7 +62,8 @@ pub fn plan_companions(
         None if has_member_pods() => return plan,
         Some(_) | None => {}
     }
-    let desired = BTreeSet::from_iter(plan.desired.iter().map(|(policy, _)| &policy.metadata.name));
+    let desired: BTreeSet<_> =
+        plan.desired.iter().map(|(policy, _)| &policy.metadata.name).collect();
     let obsolete = policies.iter().filter(|policy| {
         is_created_by_namespace_protection(&policy.metadata)
             && labels::contains_all(policy.labels(), &labels::for_operator())
@@ -83,21 +85,23 @@ fn build_options(
 ) -> Option<VpnTrafficPolicyOptions> {
     let catalog = view.settings(protecting.metadata.namespace.as_ref()?).catalog();
     catalog.find_referenced_group(protecting)?;
-    let accepted = Vec::from_iter(
-        (members.iter().copied()).filter(|member| catalog.find_referenced_group(member).is_some()),
-    );
-    let homes =
-        BTreeSet::from_iter(accepted.iter().map(|member| GroupKey::from_member(member).namespace));
+    let accepted: Vec<_> = members
+        .iter()
+        .copied()
+        .filter(|member| catalog.find_referenced_group(member).is_some())
+        .collect();
+    let homes: BTreeSet<_> =
+        accepted.iter().map(|member| GroupKey::from_member(member).namespace).collect();
     let homes = || homes.iter().map(|name| view.settings(name).resources());
     let mut options = VpnTrafficPolicyOptions::new(
         operator,
         &accepted,
-        &Vec::from_iter(homes().flat_map(|home| &home.groups).map(AsRef::as_ref)),
-        &Vec::from_iter(homes().flat_map(|home| &home.associations).map(AsRef::as_ref)),
+        &homes().flat_map(|home| &home.groups).map(AsRef::as_ref).collect::<Vec<_>>(),
+        &homes().flat_map(|home| &home.associations).map(AsRef::as_ref).collect::<Vec<_>>(),
     );
     options.add_hosts(&accepted, homes().flat_map(|home| &home.members).map(AsRef::as_ref));
     // A pod enforces the policies if any of its GroupMembers says so.
-    if !(protecting.spec.pod_selector.as_ref()).is_some_and(PodSelector::is_empty) {
+    if !protecting.spec.pod_selector.as_ref().is_some_and(PodSelector::is_empty) {
         let ignoring = members.iter().filter(|member| !is_enforcing(view, member));
         options.excluded_members = ignoring.map(|it| it.name_any()).collect();
     }

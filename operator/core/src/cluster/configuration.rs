@@ -54,6 +54,8 @@ pub struct Caller {
     pub follows_feed: bool,
     pub supports_pair_keys: bool,
     pub supports_links: bool,
+    /// Whether the pod gets the peers of its NetworkPolicies, and its multicast receivers, from the feed.
+    pub supports_peer_lists: bool,
 }
 
 #[derive(Debug)]
@@ -67,6 +69,8 @@ pub struct Configuration {
     pub groups: Vec<SubscribedGroup>,
     /// If this is set, the configuration allows no traffic between members.
     pub policies_too_large: Option<PoliciesTooLarge>,
+    /// The number of peers' addresses in `response`. Only they make it grow with the cluster.
+    pub address_count: usize,
 }
 
 /// The reason why a member must keep its current configuration for now.
@@ -113,34 +117,37 @@ pub fn build_for_pod(
     let no_member = || ConfigurationError::NotSelected("the pod runs no member".to_owned());
     let pod = workload.pod.as_deref().ok_or_else(no_member)?;
     let joined = select_groups(view, caller, pod, current_group_ids)?;
-    let keys = Vec::from_iter(joined.iter().map(|(_, group)| GroupKey::from_group(group)));
+    let keys: Vec<_> = joined.iter().map(|(_, group)| GroupKey::from_group(group)).collect();
 
     let (mut environment, location) = resolve_pod_environment(view, pod, &caller.next_hops);
     let node_addresses =
         |name: &str| source_addresses_of_node(view, &location, &caller.next_hops, name);
-    let mut resolved = (joined.iter())
-        .map(|(member, group)| membership::resolve(view, member, group, &node_addresses))
+    let mut resolved = joined
+        .iter()
+        .map(|(member, group)| {
+            membership::resolve(view, member, group, caller.supports_peer_lists, &node_addresses)
+        })
         .collect::<Result<Vec<_>, _>>()?;
     for membership in resolved.iter_mut().filter(|_| caller.supports_links) {
         membership.links.extend(link::list_active(membership.group));
     }
     let links = joined.iter().flat_map(|(_, group)| link::list_active(group));
-    let links = Vec::from_iter(links.cloned());
-    let members = Vec::from_iter(resolved.iter().map(|membership| &*membership.member));
+    let links: Vec<_> = links.cloned().collect();
+    let members: Vec<_> = resolved.iter().map(|membership| &*membership.member).collect();
 
     let settings = view.settings(namespace);
     let networks = networks_matched_by_rules(settings);
     // Rules without a CIDR match only members, which neither DNS pods nor nodes are.
     if !networks.is_empty() {
         environment.dns_endpoints =
-            (find_dns_endpoints(view, |address| environment.dns_servers.contains(address))
-                .into_iter())
-            .filter(|(address, _)| {
-                networks.iter().any(|network| network.contains(address))
-                    && !is_pod_address(view, *address)
-            })
-            .take(MAX_NETWORKS_PER_FLOW)
-            .collect();
+            find_dns_endpoints(view, |address| environment.dns_servers.contains(address))
+                .into_iter()
+                .filter(|(address, _)| {
+                    networks.iter().any(|network| network.contains(address))
+                        && !is_pod_address(view, *address)
+                })
+                .take(MAX_NETWORKS_PER_FLOW)
+                .collect();
     }
     environment.node_port_flows =
         build_node_port_bypass_flows(pod, view.services(namespace), &networks, || {
@@ -150,15 +157,24 @@ pub fn build_for_pod(
         });
 
     let mut policies_too_large = None;
+    let mut address_count =
+        resolved.iter().flat_map(|membership| &membership.receivers).map(Vec::len).sum();
     if caller.enforces_network_policies
-        && (joined.iter()).any(|(member, group)| enforces_network_policies(member, Some(group)))
+        && joined.iter().any(|(member, group)| enforces_network_policies(member, Some(group)))
     {
         let has_hosts = || {
             !networks.is_empty()
                 || !links.is_empty()
                 || keys.iter().any(|key| !groups::list_hosts(view, *key).is_empty())
         };
-        let mut policies = network_policies::resolve_policies(view, workload, &keys, has_hosts)?
+        let mut policies = network_policies::build_policies(view, workload, &keys, has_hosts)?
+            .and_then(|policies| {
+                if caller.supports_peer_lists {
+                    Ok(policies.rules)
+                } else {
+                    network_policies::resolve_addresses(view, policies, &keys)
+                }
+            })
             .unwrap_or_else(|error| {
                 policies_too_large = Some(error);
                 NetworkPolicies { ingress: Some(Vec::new()), egress: Some(Vec::new()) }
@@ -168,23 +184,28 @@ pub fn build_for_pod(
         {
             policies.rules_mut().for_each(|rule| rule.owners.clear());
         }
+        let sizes = policies
+            .rules()
+            .map(|rule| rule.networks.len() + rule.except.len() + rule.owners.len());
+        address_count += sizes.sum::<usize>();
         environment.network_policies = Some(policies);
     }
 
-    let services = match caller.follows_feed {
-        true => Vec::new(),
-        false => list_services(view, namespace, &keys),
-    };
+    let services =
+        if caller.follows_feed { Vec::new() } else { list_services(view, namespace, &keys) };
     let left_to_node =
         dnat_exempt_addresses(&members, settings.catalog().associations(), &environment);
     let translated = build_pod_dnat_table(&services, &location, &left_to_node);
     let identity = PodIdentity { name: &workload.name, namespace, addresses: &workload.addresses };
     let mut response =
         build_pod_config(identity, &resolved, &environment, &translated).map_err(NotReady::new)?;
-    let groups = Vec::from_iter(joined.iter().map(|(_, group)| SubscribedGroup {
-        group_id: group.spec.group_id.cast_unsigned(),
-        name: GroupKey::from_group(group).to_string(),
-    }));
+    let groups: Vec<_> = joined
+        .iter()
+        .map(|(_, group)| SubscribedGroup {
+            group_id: group.spec.group_id.cast_unsigned(),
+            name: GroupKey::from_group(group).to_string(),
+        })
+        .collect();
     if caller.follows_feed {
         let settings = SubscriptionSettings {
             groups: groups.clone(),
@@ -193,17 +214,21 @@ pub fn build_for_pod(
             zone: location.zone,
             left_to_node,
             addresses: workload.addresses.clone(),
-            is_migrating: (members.iter())
+            is_migrating: members
+                .iter()
                 .any(|member| member.migration().is_some_and(|status| status.from.is_some())),
             denies_outsiders: members.iter().any(|member| denies_non_members(member)),
             host: None,
-            announcements: (joined.iter())
+            announcements: joined
+                .iter()
                 .filter_map(|(_, group)| announcements::build_settings(group))
                 .max_by_key(|settings| settings.step),
         };
         add_feed_settings(&mut response, settings);
     }
-    let certificate_groups = (joined.iter().map(|(_, group)| *group))
+    let certificate_groups = joined
+        .iter()
+        .map(|(_, group)| *group)
         .filter(|group| group.spec.authentication.mode == AuthenticationMode::Certificate);
     Ok(Configuration {
         response,
@@ -211,6 +236,7 @@ pub fn build_for_pod(
         links,
         groups,
         policies_too_large,
+        address_count,
     })
 }
 
@@ -287,11 +313,12 @@ fn list_services(
 ) -> Vec<DnatCandidateService> {
     let others = groups.iter().flat_map(|key| groups::list_namespaces(view, *key));
     let mut services = Vec::new();
-    for name in BTreeSet::from_iter(others.chain([namespace.to_owned()])) {
+    for name in others.chain([namespace.to_owned()]).collect::<BTreeSet<_>>() {
         let found = list_dnat_candidates(view, &name);
-        match name == namespace {
-            true => services.extend_from_slice(&found),
-            false => services.extend(found.iter().map(DnatCandidateService::without_external_ips)),
+        if name == namespace {
+            services.extend_from_slice(&found)
+        } else {
+            services.extend(found.iter().map(DnatCandidateService::without_external_ips))
         }
     }
     services

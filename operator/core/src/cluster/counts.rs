@@ -13,8 +13,8 @@ use crate::feed::Subscriber;
 use crate::link;
 use crate::resources::group_sharing::GroupKey;
 use crate::resources::rule_expansion::covers_ports;
-use crate::traffic::edges::{Owner, build_edge, preset_label};
-use crate::traffic::ledgers::Ledgers;
+use crate::traffic::edges::{Owner, build_edge, name_workload, preset_label};
+use crate::traffic::ledgers::{BorderFlow, Ledgers};
 use crate::workload::{Identity, Kind};
 
 const TCP: u8 = 6;
@@ -45,16 +45,22 @@ pub fn record(view: &View<'_>, ledgers: &mut Ledgers, counted: &Counted) -> Opti
     let mut members = sender.group_members(&view.settings(&sender.namespace).catalog().members);
     members.sort_by_key(|member| GroupKey::from_member(member) != group);
     let policy = view.settings(group.namespace).policy(group.name);
-    let dns_pods = LazyCell::new(|| match members.iter().any(|member| exempts_dns(member)) {
-        true => find_dns_endpoints(view, |_| true),
-        false => Vec::new(),
+    let dns_pods = LazyCell::new(|| {
+        if members.iter().any(|member| exempts_dns(member)) {
+            find_dns_endpoints(view, |_| true)
+        } else {
+            Vec::new()
+        }
     });
     let now = view.now.seconds();
+    let mut border = Vec::new();
     let describe = |(flow, bytes, idle): &(CountedFlow, u64, u32)| {
         let seen = now - i64::from(*idle);
         let owner = flow.peer.and_then(|address| view.find_owner(address));
         let mut edge = build_edge(&sender, &members, policy, (flow, *bytes), owner);
-        let link = (view.group(group).zip(flow.peer))
+        let link = view
+            .group(group)
+            .zip(flow.peer)
             .and_then(|(group, address)| link::find_by_address(group, address));
         let remote_name = |link| view.contact(link)?.state.as_ref()?.members.get(&flow.peer?);
         if let Some((link, workload)) = link.zip(link.and_then(remote_name)) {
@@ -63,7 +69,7 @@ pub fn record(view: &View<'_>, ledgers: &mut Ledgers, counted: &Counted) -> Opti
         }
         // A socket load balancer gives a query the address of a DNS pod.
         if (flow.treatment, flow.direction) == (Treatment::Outsider, FlowDirection::Outbound)
-            && (flow.peer).is_some_and(|address| dns_pods.contains(&(address, flow.port)))
+            && flow.peer.is_some_and(|address| dns_pods.contains(&(address, flow.port)))
         {
             edge.treatment = Treatment::Exception;
             edge.exception = Some(preset_label(Preset::ClusterDns));
@@ -85,9 +91,18 @@ pub fn record(view: &View<'_>, ledgers: &mut Ledgers, counted: &Counted) -> Opti
             _ if is_in_scope && !is_excluded => Some(Relation::InScope),
             _ => Some(Relation::Border),
         };
+        if edge.relation == Some(Relation::Border)
+            && !is_excluded
+            && let Some(peer) = flow.peer
+        {
+            border.push(BorderFlow { peer, edge: edge.clone(), seen });
+        }
         (edge, seen)
     };
-    let edges = Vec::from_iter(counted.counts.flows.iter().map(describe));
+    let edges: Vec<_> = counted.counts.flows.iter().map(describe).collect();
+    for member in &members {
+        ledgers.add_border_flows(member, &border, now);
+    }
     Some(Recorded {
         has_changed: ledgers.add(&sender, &members, &counted.counts, &edges, now),
         sender,
@@ -123,15 +138,26 @@ fn exempts_dns(member: &GroupMember) -> bool {
     settings.presets.contains(&Preset::ClusterDns)
 }
 
+/// Returns the name of the peer of `flow`, if the index shows by now that it was in scope.
+pub(super) fn name_if_in_scope(view: &View<'_>, flow: &BorderFlow) -> Option<String> {
+    let Owner::Workload(peer) = view.find_owner(flow.peer)? else {
+        return None;
+    };
+    // The address may have had another owner until this one started.
+    let has_held_address = peer.started_at <= flow.seen;
+    (has_held_address && !peer.has_opted_out() && was_in_scope(view, peer, flow.seen))
+        .then(|| name_workload(peer))
+}
+
 /// Returns whether a GroupMember selected `peer` at that time. Its address may have had another
 /// owner.
 fn was_in_scope(view: &View<'_>, peer: &Identity, time: i64) -> bool {
     let existed = |created: &Option<Time>| {
-        (created.as_ref()).is_none_or(|created| created.0.as_second() <= time)
+        created.as_ref().is_none_or(|created| created.0.as_second() <= time)
     };
     let members = peer.group_members(&view.settings(&peer.namespace).catalog().members);
     existed(&peer.created)
-        && (members.iter()).any(|member| existed(&member.metadata.creation_timestamp))
+        && members.iter().any(|member| existed(&member.metadata.creation_timestamp))
 }
 
 /// The kernel records only the peer, so a receiver cannot tell the destination. But if a rule
@@ -143,7 +169,7 @@ fn is_multicast(flow: &CountedFlow, policy: Option<&GroupPolicy>, is_to_workload
     let is_covered = policy.into_iter().flat_map(GroupPolicy::rules).any(|rule| {
         rule.action == Action::Permit
             && rule.is_between_members()
-            && (rule.protocol).is_none_or(|protocol| protocol == flow.protocol)
+            && rule.protocol.is_none_or(|protocol| protocol == flow.protocol)
             && rule.source_ports.is_empty()
             && covers_ports(&rule.destination_ports, &[(flow.port, flow.port)])
     });

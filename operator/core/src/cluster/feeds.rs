@@ -37,6 +37,8 @@ pub enum Output {
         namespace: String,
         service: String,
     },
+    /// The NetworkPolicies of this namespace select too many peers.
+    TooManyPeers(String),
 }
 
 struct Stream {
@@ -144,6 +146,8 @@ impl Feeds {
         }
         let outputs = &mut self.outputs;
         for topic in self.topics.values_mut() {
+            outputs
+                .extend(topic.take_namespaces_over_budget().into_iter().map(Output::TooManyPeers));
             let warnings = topic.take_key_warnings().into_iter();
             outputs.extend(warnings.map(|(member, warning)| Output::KeyWarning(member, warning)));
             outputs
@@ -163,7 +167,9 @@ impl Feeds {
 
     /// Returns the deadline for the next call of [`Self::poll`], unless the index changes earlier.
     pub fn next_timeout(&self, now: Instant) -> Instant {
-        (self.topics.values().map(|topic| topic.next_timeout(now)))
+        self.topics
+            .values()
+            .map(|topic| topic.next_timeout(now))
             .chain(self.needs_publish.then_some(self.next_batch).or(self.next_publish()))
             .fold(self.next_fast_heartbeat, Instant::min)
     }
@@ -176,21 +182,25 @@ impl Feeds {
     fn publish(&mut self, index: &Index, now: Now) {
         let view = index.view(now);
         let cluster = &mut self.cluster;
-        let names = BTreeSet::from_iter(view.namespace_names().filter(|_| !self.topics.is_empty()));
+        let names: BTreeSet<_> =
+            view.namespace_names().filter(|_| !self.topics.is_empty()).collect();
         let over_budget = self.sources.refresh(index, &names, &mut cluster.namespaces, now);
         self.outputs.extend(
-            (over_budget.into_iter())
+            over_budget
+                .into_iter()
                 .map(|(namespace, service)| Output::OverBudget { namespace, service }),
         );
         cluster.nodes =
-            (view.nodes()).flat_map(|node| pod_location_for_node(node).node_addresses).collect();
+            view.nodes().flat_map(|node| pod_location_for_node(node).node_addresses).collect();
         cluster.ready_nodes =
-            (view.nodes().filter(|node| is_node_ready(node))).map(ResourceExt::name_any).collect();
+            view.nodes().filter(|node| is_node_ready(node)).map(ResourceExt::name_any).collect();
         cluster.service_networks.clone_from(view.service_networks());
         // A pod can be deleted before its status has shown its address.
         let may_get_address =
             |pod: &Workload| pod.is_terminating && !pod.is_finished && pod.addresses.is_empty();
-        cluster.outsiders = (view.pods(Selection::All).into_iter())
+        cluster.outsiders = view
+            .pods(Selection::All)
+            .into_iter()
             .filter(|pod| !pod.is_member_pod() && (pod.holds_addresses() || may_get_address(pod)))
             .cloned()
             .collect();
@@ -212,7 +222,7 @@ impl Feeds {
             true
         });
         let closed = self.streams.extract_if(.., |id, stream| {
-            (self.topics.get(&stream.group)).is_none_or(|topic| !topic.has_stream(*id))
+            self.topics.get(&stream.group).is_none_or(|topic| !topic.has_stream(*id))
         });
         self.outputs.extend(closed.map(|(id, _)| Output::Close(id)));
         self.reads = view.into_reads();

@@ -1,9 +1,9 @@
 //! Finds the namespaces, GroupMembers, pods and hosts of a group.
 
 mod network;
-mod status;
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::net::IpAddr;
 use std::sync::Arc;
 
 use crds::admin::status::MemberRow;
@@ -21,13 +21,12 @@ use crate::pods::admissions::{
 };
 use crate::pods::injection::injecting_operator_version;
 use crate::resources::deletion::{ALLOW_DELETION_ANNOTATION, is_held, is_in_effect};
-use crate::resources::group_member::pods::{MemberPod, is_orphaned};
+use crate::resources::group_member::pods::is_orphaned;
 use crate::resources::group_sharing::{self, GroupKey};
 use crate::workload::{Identity, Kind, Workload};
 
 pub use network::{default_ip_blocks, observe_announcements};
 pub(super) use network::{describe_reliance, list_peer_networks};
-pub use status::{build_status, current_migration_status};
 
 /// The members that the key servers list, by lowercase host name.
 pub type RegisteredMembers = BTreeMap<String, MemberRow>;
@@ -42,7 +41,9 @@ pub fn list_namespaces(view: &View<'_>, key: GroupKey<'_>) -> BTreeSet<String> {
 /// Returns the group's GroupMembers, excluding those in disallowed namespaces.
 pub fn list_members<'a>(view: &View<'a>, key: GroupKey<'_>) -> Vec<&'a GroupMember> {
     let namespaces = list_namespaces(view, key);
-    (namespaces.iter().flat_map(|name| view.members(name)))
+    namespaces
+        .iter()
+        .flat_map(|name| view.members(name))
         .map(AsRef::as_ref)
         .filter(|member| GroupKey::from_member(member) == key)
         .collect()
@@ -61,8 +62,20 @@ pub fn list_pods<'a>(view: &View<'a>, key: GroupKey<'_>) -> Vec<&'a Identity> {
     found
 }
 
+/// Returns whether a host of the group has `address`, or a pod of it that is not terminating.
+pub(super) fn has_active_address(view: &View<'_>, key: GroupKey<'_>, address: IpAddr) -> bool {
+    let is_in_group = |pod: &Identity| {
+        let members = &view.settings(&pod.namespace).catalog().members;
+        refers_to(&pod.group_members(members), key)
+            && list_namespaces(view, key).contains(&pod.namespace)
+    };
+    let mut pods = view.identities(Selection::Address(address)).into_iter();
+    pods.any(|pod| pod.is_member_pod() && pod.is_active() && is_in_group(pod))
+        || list_hosts(view, key).iter().any(|host| host.addresses.contains(&address))
+}
+
 pub fn list_hosts<'a>(view: &View<'a>, key: GroupKey<'_>) -> Vec<&'a Identity> {
-    (view.hosts(key.namespace))
+    view.hosts(key.namespace)
         .filter(|(member, _)| GroupKey::from_member(member) == key)
         .map(|(_, host)| &host.identity)
         .collect()
@@ -79,7 +92,7 @@ pub(super) fn list_linked_hosts<'a>(
             && host.is_running
             && host.networks.iter().all(|network| scope.is_local(network.addr()))
     };
-    (view.hosts(key.namespace).filter(is_linked)).map(|(_, host)| &**host)
+    view.hosts(key.namespace).filter(is_linked).map(|(_, host)| &**host)
 }
 
 fn refers_to(members: &[&GroupMember], key: GroupKey<'_>) -> bool {
@@ -123,7 +136,7 @@ pub fn describe_outdated_pods(view: &View<'_>, key: GroupKey<'_>) -> Option<Stri
     };
     let running =
         list_pods(view, key).into_iter().filter(|pod| !pod.is_finished && !pod.is_terminating);
-    let versions = Vec::from_iter(running.filter_map(version));
+    let versions: Vec<_> = running.filter_map(version).collect();
     versions::describe_members_too_old_for_rule(
         versions.iter().map(|(name, version)| ReportedVersion { name, version }),
     )
@@ -150,23 +163,24 @@ pub fn count_members(
             };
             let identity = crds::pod::identity(&workload.name, &namespace).to_ascii_lowercase();
             let listed = registered.map(|rows| rows.contains_key(&identity));
-            let name = match namespace == key.namespace {
-                true => workload.name.clone(),
-                false => format!("{namespace}/{}", workload.name),
+            let name = if namespace == key.namespace {
+                workload.name.clone()
+            } else {
+                format!("{namespace}/{}", workload.name)
             };
             if !refers_to(&workload.group_members(members), key) {
                 // Report a pod that has lost its GroupMember but is still registered.
                 if listed == Some(true) && is_orphaned(pod, members) {
                     counts.orphaned_pods.push(name);
                 }
-            } else if let Some(mut state) = MemberPod::new(pod) {
-                state.name = name;
+            } else if workload.counts_as_member() {
                 identities.insert(identity);
                 registered_pods += usize::from(listed == Some(true));
                 let report = view.report(&workload.uid).cloned();
                 counts.add_pod(
-                    &state,
-                    state.is_registered(listed),
+                    name,
+                    workload,
+                    workload.member.is_registered(listed),
                     report,
                     &view.options().sidecar_image,
                     &now,
@@ -187,7 +201,7 @@ pub fn list_admissions(view: &View<'_>, group: &GetVpnGroup) -> Vec<Admission> {
     let referring = view.referring_namespaces(GroupKey::from_group(group)).map(|(name, _)| name);
     let earlier = recorded.into_iter().flatten().map(|entry| entry.namespace.as_str());
     let mut entries = Vec::new();
-    for namespace in BTreeSet::from_iter(earlier.chain(Vec::from_iter(referring))) {
+    for namespace in earlier.chain(referring.collect::<Vec<_>>()).collect::<BTreeSet<_>>() {
         let catalog = view.settings(namespace).catalog();
         let records = list_records(group, recorded, namespace, catalog.members.all());
         if !view.is_listed(namespace) {
@@ -226,12 +240,13 @@ pub fn describe_waiting_deletion(view: &View<'_>, group: &GetVpnGroup) -> Option
             && pods.iter().any(|pod| pod.is_member_pod() && !pod.is_finished)
     };
     // Pods at the step `InboundOnly` have no admission, but may be about to encrypt.
-    let migrating = (list_members(view, key).into_iter())
+    let migrating = list_members(view, key)
+        .into_iter()
         .filter(|member| is_held(member) || is_joining(member))
         .map(|member| {
             format!("`{}/{}`", member.namespace().unwrap_or_default(), member.name_any())
         });
-    if let Some(names) = join_truncated(BTreeSet::from_iter(admitted.chain(migrating))) {
+    if let Some(names) = join_truncated(admitted.chain(migrating).collect::<BTreeSet<_>>()) {
         return Some(format!(
             "the pods of these GroupMembers use the group: {names}; run `kubectl getvpn unprotect`, delete the pods, or annotate the group `{ALLOW_DELETION_ANNOTATION}=true` to cut them off"
         ));

@@ -1,5 +1,6 @@
 //! Everything that the operator knows about the cluster, and how watch events change it.
 
+mod address_rules;
 mod normalize;
 mod pods;
 mod reads;
@@ -27,6 +28,7 @@ use crate::objects::labels::{self, Labels};
 use crate::pods::node_context::node_source_addresses;
 use crate::pods::services::{DnatCandidateService, SERVICE_NAME_LABEL, cluster_ips_of_service};
 use crate::workload::Workload;
+use address_rules::AddressRules;
 use pods::PodIndexes;
 use reads::{Counters, Key};
 use reports::Reports;
@@ -120,6 +122,7 @@ pub struct Index {
     service_networks: BTreeSet<IpNet>,
     /// By the name of a link's group. Only the leader has any.
     contacts: ByName<Arc<Contact>>,
+    address_rules: Mutex<AddressRules>,
 }
 
 #[derive(Default)]
@@ -139,7 +142,7 @@ struct NamespaceIndex {
 
 impl NamespaceIndex {
     fn settings(&self) -> &Arc<ValidatedNamespace> {
-        (self.validated)
+        self.validated
             .get_or_init(|| Arc::new(ValidatedNamespace::from_resources(self.resources.clone())))
     }
 
@@ -217,6 +220,7 @@ impl Index {
             plugin_policies: None,
             service_networks: BTreeSet::new(),
             contacts: ByName::new(),
+            address_rules: Mutex::default(),
         }
     }
 
@@ -282,7 +286,9 @@ impl Index {
         let known: Vec<_> = match kind {
             ObjectKind::Node => self.nodes.keys().map(cluster_scoped).collect(),
             ObjectKind::Namespace => self.namespace_labels.keys().map(cluster_scoped).collect(),
-            _ => (self.namespaces.iter())
+            _ => self
+                .namespaces
+                .iter()
                 .filter(|(namespace, _)| scope.is_none_or(|scope| scope == *namespace))
                 .flat_map(|(namespace, objects)| {
                     let names = objects.names(kind).into_iter();
@@ -352,7 +358,7 @@ impl Index {
         self.pods.replace(old.as_ref(), new.as_ref(), now);
         let settings = Arc::clone(self.namespace_mut(namespace).settings());
         let is_same_identity =
-            (old.as_ref().zip(new.as_ref())).is_some_and(|(old, new)| old.identity == new.identity);
+            old.as_ref().zip(new.as_ref()).is_some_and(|(old, new)| old.identity == new.identity);
         for pod in old.iter().chain(&new) {
             let mut selections = vec![
                 Selection::All,
@@ -360,6 +366,9 @@ impl Index {
                 Selection::Name(namespace, name),
             ];
             selections.extend(pod.role().map(|role| Selection::Role(namespace, role)));
+            selections.extend(
+                pod.labels.iter().map(|(key, value)| Selection::Label(namespace, key, value)),
+            );
             selections.extend(pod.node.as_deref().map(Selection::Node));
             selections.extend(pod.addresses.iter().copied().map(Selection::Address));
             let members = pod.group_members(&settings.catalog().members).into_iter();

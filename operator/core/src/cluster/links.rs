@@ -52,8 +52,8 @@ pub struct LinkCertificates {
 /// Returns the links whose other site the operator polls and serves, each with its group.
 pub fn list_accepted<'a>(view: &View<'a>) -> Vec<(&'a GetVpnGroup, &'a LinkStatus)> {
     let groups = &view.settings(&view.options().namespace).resources().groups;
-    let links = (groups.iter())
-        .flat_map(|group| link::list(group).iter().map(move |link| (&**group, link)));
+    let links =
+        groups.iter().flat_map(|group| link::list(group).iter().map(move |link| (&**group, link)));
     // The first group with a site name owns it.
     let owner = |site: &str| {
         let mut all = groups.iter();
@@ -81,7 +81,10 @@ pub fn advance(
     certificates: &LinkCertificates,
 ) -> Vec<LinkStatus> {
     let mut links = link::list(group).to_vec();
-    for (site, declared) in (group.spec.site.iter())
+    for (site, declared) in group
+        .spec
+        .site
+        .iter()
         .flat_map(|site| group.spec.links.iter().map(move |declared| (site, declared)))
     {
         if links.iter().all(|link| link.link.name != declared.name) {
@@ -95,7 +98,7 @@ pub fn advance(
 /// Returns `None` if there is no link.
 pub fn build_condition(links: &[LinkStatus]) -> Option<ConditionUpdate> {
     let is_working = |link: &&LinkStatus| link.reason == REASON_ESTABLISHED;
-    let warning = (links.iter()).find_map(|link| Some((link, link.warnings.first()?)));
+    let warning = links.iter().find_map(|link| Some((link, link.warnings.first()?)));
     let (is_linked, reason, message) = match (links.iter().find(|link| !is_working(link)), warning)
     {
         (Some(link), _) => {
@@ -140,7 +143,8 @@ impl Planner<'_> {
         let refusal =
             declared.and_then(|(site, entry)| self.adopt(&mut link, site, entry, state).err());
         let members = Members::new(self.view, self.topic, self.group, &link, state);
-        let problem = (refusal.map(|message| (REASON_REFUSED, message)))
+        let problem = refusal
+            .map(|message| (REASON_REFUSED, message))
             .or_else(|| describe_contact(&link, contact?))
             .or_else(|| self.find_blocker_before_start(&link, &members, contact));
         let unconfirmed = members.describe_unconfirmed(declared.is_some());
@@ -176,10 +180,11 @@ impl Planner<'_> {
         if contact.is_none() && link.progress.step.is_some() && declared.is_some() {
             return Some(link);
         }
-        let waiting = (unconfirmed.filter(|_| !was_applied)).map(|text| (REASON_MIGRATING, text));
+        let waiting = unconfirmed.filter(|_| !was_applied).map(|text| (REASON_MIGRATING, text));
         let finding = match declared {
             Some(_) => problem.or(waiting).or(blocker),
-            None => (problem.filter(|(reason, _)| *reason == REASON_UNREACHABLE))
+            None => problem
+                .filter(|(reason, _)| *reason == REASON_UNREACHABLE)
                 .or(waiting.map(|(_, message)| (REASON_REMOVING, message))),
         };
         let (reason, mut message) = finding.unwrap_or_else(|| describe_progress(&link, state));
@@ -203,9 +208,10 @@ impl Planner<'_> {
         }
         let networks = std::mem::replace(&mut link.link, declared.clone()).networks;
         let result = self.check(link, site, declared, state);
-        match result.is_ok() && state.is_some() || link.progress.step.is_none() {
-            true => link.site = site.clone(),
-            false => link.link.networks = networks,
+        if result.is_ok() && state.is_some() || link.progress.step.is_none() {
+            link.site = site.clone()
+        } else {
+            link.link.networks = networks
         }
         result
     }
@@ -217,7 +223,8 @@ impl Planner<'_> {
         declared: &Link,
         state: Option<&SiteState>,
     ) -> Result<(), String> {
-        let (view, key) = (self.view, GroupKey::from_group(self.group));
+        let view = self.view;
+        let key = GroupKey::from_group(self.group);
         check_group(self.group, &view.options().namespace)?;
         if link.progress.step.is_some() && site.name != link.site.name {
             return Err("`site.name` cannot change while the site has links".to_owned());
@@ -236,11 +243,13 @@ impl Planner<'_> {
             return Err("links need a group with a rule `between: Members`".to_owned());
         }
         let local = LocalAddresses {
-            nodes: (view.nodes())
+            nodes: view
+                .nodes()
                 .flat_map(|node| pod_location_for_node(node).node_addresses)
                 .collect(),
             services: view.service_networks().iter().copied().collect(),
-            hosts: (view.hosts(key.namespace))
+            hosts: view
+                .hosts(key.namespace)
                 .flat_map(|(member, _)| host::networks(member))
                 .collect(),
         };
@@ -303,21 +312,25 @@ impl Planner<'_> {
             members.namespaces = namespaces.map(Vec::from_iter);
             let evicted = self.group.status.iter().flat_map(|status| &status.evicted);
             let evicted = evicted.flat_map(|evicted| &evicted.identities);
-            members.evicted = (evicted.filter_map(|identity| link::parse_evicted(identity)))
+            members.evicted = evicted
+                .filter_map(|identity| link::parse_evicted(identity))
                 .map(str::to_owned)
                 .collect();
             link.local_members = Some(members);
         }
-        let key_servers = match link::runs_key_servers(link) {
-            true => find(&self.certificates.key_servers, &link::group_name(link))
-                .and_then(|ca_bundle| self.describe_key_servers(link, ca_bundle)),
-            false => state.and_then(|state| state.key_servers.clone()),
+        let key_servers = if link::runs_key_servers(link) {
+            find(&self.certificates.key_servers, &link::group_name(link))
+                .and_then(|ca_bundle| self.describe_key_servers(link, ca_bundle))
+        } else {
+            state.and_then(|state| state.key_servers.clone())
         };
         link.key_servers = key_servers.or(link.key_servers.take());
         if let Some(state) = state {
             link.remote_members = state.registrants.clone().or(link.remote_members.take());
             // Otherwise, an earlier response would undo the user's change of `caBundle`.
-            let is_current = (self.view.contact(link))
+            let is_current = self
+                .view
+                .contact(link)
                 .is_some_and(|contact| contact.declared_ca_bundle == link.link.ca_bundle);
             if is_current && !state.ca_bundle.is_empty() {
                 link.renewed_ca_bundle = Some(state.ca_bundle.clone());
@@ -326,17 +339,18 @@ impl Planner<'_> {
     }
 
     fn describe_key_servers(&self, link: &LinkStatus, ca_bundle: String) -> Option<LinkKeyServers> {
-        let (name, namespace) =
-            (link::group_name(link), GroupKey::from_group(self.group).namespace);
+        let name = link::group_name(link);
+        let namespace = GroupKey::from_group(self.group).namespace;
         let group = self.view.group(GroupKey { namespace, name: &name })?;
         let selector = labels::for_key_server_pods(&name);
         let pods = self.view.identities(Selection::Role(namespace, labels::ROLE_KEY_SERVER));
-        let pods = (pods.into_iter())
+        let pods = pods
+            .into_iter()
             .filter(|pod| pod.is_active() && labels::contains_all(&pod.labels, &selector));
         let scope = link::scope(link);
         let addresses =
             pods.flat_map(|pod| &pod.addresses).filter(|address| scope.is_local(**address));
-        let addresses = Vec::from_iter(addresses.map(ToString::to_string));
+        let addresses: Vec<_> = addresses.map(ToString::to_string).collect();
         let status = group.status.as_ref().and_then(|status| status.key_servers.as_ref());
         let origin =
             fingerprint::hash_hex(&(group.uid(), status.map(|servers| servers.formations_lost)));
@@ -367,7 +381,8 @@ fn describe_contact(link: &LinkStatus, contact: &Contact) -> Option<Finding> {
 
 /// Describes a link that has no problem in this site.
 fn describe_progress(link: &LinkStatus, state: Option<&SiteState>) -> Finding {
-    let (name, own) = (&link.link.name, &link.progress);
+    let name = &link.link.name;
+    let own = &link.progress;
     let other = state.map(|state| &state.progress);
     let is_complete = |progress: &crds::v1alpha1::LinkProgress| {
         progress.step == Some(Bidirectional) && progress.is_applied

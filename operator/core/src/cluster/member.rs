@@ -3,22 +3,30 @@
 mod host;
 mod leaving;
 mod migration;
+mod paths;
 mod traffic;
 
 use std::cell::LazyCell;
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use crds::v1alpha1::{
     GroupMember, GroupMemberStatus, LeavingPhase, MigrationStatus, MigrationStep,
 };
-use k8s_openapi::apimachinery::pkg::apis::meta::v1::ObjectMeta;
+use k8s_openapi::apimachinery::pkg::apis::meta::v1::{ObjectMeta, Time};
+use k8s_openapi::jiff::SignedDuration;
 use kube::ResourceExt;
 
 use super::groups::RegisteredMembers;
 use super::index::{Selection, View};
 use super::node_agents::{has_node_placement, list_agents};
 use crate::feed::{MembershipTopic, is_node_ready};
+use crate::health;
+use crate::member_status::policy_coverage;
+use crate::member_status::{
+    CONDITION_INJECTION_ALLOWED, CONDITION_REGISTERED, MemberStatusInputs, REASON_PODS_STARTING,
+    build_joining_pods_condition, compute_status_with_conditions, was_ready,
+};
 use crate::migration::build_released_condition;
 use crate::objects::conditions::{
     CONDITION_READY, ConditionUpdate, find_condition, is_condition_true,
@@ -30,17 +38,12 @@ use crate::pods::injection::{
     detect_removed_namespace_label,
 };
 use crate::resources::deletion::{admits_pods, should_leave};
-use crate::resources::group_member::pods::MemberPod;
-use crate::resources::group_member::policy_coverage::{self, PodAddresses};
-use crate::resources::group_member::status::{
-    CONDITION_INJECTION_ALLOWED, CONDITION_REGISTERED, MemberStatusInputs, REASON_PODS_STARTING,
-    build_joining_pods_condition, compute_status_with_conditions, was_ready,
-};
 use crate::resources::group_member::{gateway, selector};
 use crate::resources::group_sharing::GroupKey;
 use crate::resources::pod_selection::is_gateway;
 use crate::traffic::ledgers::Ledgers;
-use crate::workload::{Kind, Workload};
+use crate::traffic::verdict::MAX_STATUS_AGE_SECONDS;
+use crate::workload::{Kind, REASON_NODE_AGENT_UNAVAILABLE, REASON_NODE_NOT_READY, Workload};
 use leaving::Departure;
 use migration::AcceptedMember;
 
@@ -51,6 +54,8 @@ const RESYNC_INTERVAL: Duration = Duration::from_secs(300);
 /// Interval for a status that has times or traffic, which age without any event.
 const FAST_RESYNC_INTERVAL: Duration = Duration::from_secs(60);
 
+/// Interval while probes are lost. A peer can fall silent, which causes no event.
+const PATH_INTERVAL: Duration = Duration::from_secs(10);
 /// Interval while pods join or leave, which can wait for a delay or for others' traffic.
 const TRANSITION_INTERVAL: Duration = Duration::from_secs(2);
 
@@ -71,6 +76,21 @@ pub struct MemberInputs<'a> {
     pub peers: &'a [&'a GroupMember],
 }
 
+impl<'a> MemberInputs<'a> {
+    /// Returns the inputs of a leader that knows nothing beyond the index.
+    pub fn new(member: &'a GroupMember) -> Self {
+        Self {
+            member,
+            topic: None,
+            registered: None,
+            quota_conflict: None,
+            is_certified: false,
+            joined: &[],
+            peers: &[],
+        }
+    }
+}
+
 #[derive(Debug)]
 pub struct MemberPlan {
     pub status: GroupMemberStatus,
@@ -79,7 +99,8 @@ pub struct MemberPlan {
     /// Whether the next step may start to encrypt, so that plugin policies must be current.
     pub may_begin: bool,
     /// Whether the status becomes ready, moves towards encryption, or lets pods leave. That relies
-    /// on knowing every selected pod, so the caller must check [`has_observed`], and plan again.
+    /// on knowing every selected pod, so the caller must check [`has_observed`] and
+    /// [`list_skipped_nodes`], and plan again.
     pub advances: bool,
     pub resync_interval: Duration,
 }
@@ -101,6 +122,15 @@ pub fn has_observed(view: &View<'_>, scheduled: &[ObjectMeta]) -> bool {
     })
 }
 
+/// Returns the unready nodes whose deleted pods a migration of `namespace` does not wait for. The
+/// watch of nodes can lag, so the caller must check that they are still not ready.
+pub fn list_skipped_nodes(view: &View<'_>, namespace: &str) -> BTreeSet<String> {
+    let pods = view.identities(Selection::Namespace(namespace)).into_iter();
+    let deleted = pods.filter(|pod| pod.is_terminating && !pod.is_finished);
+    let nodes = deleted.filter_map(|pod| pod.node.clone());
+    nodes.filter(|name| view.node(name).is_some_and(|node| !is_node_ready(node))).collect()
+}
+
 /// Plans for a GroupMember without `spec.host`.
 pub fn plan_member(
     view: &View<'_>,
@@ -116,7 +146,8 @@ pub fn plan_member(
     // nothing about it.
     let group = settings.catalog().find_referenced_group(member);
     let registered = inputs.registered.filter(|_| group.is_some());
-    let policy = (group.map(GroupKey::from_group))
+    let policy = group
+        .map(GroupKey::from_group)
         .and_then(|key| view.settings(key.namespace).policy(key.name));
 
     let selected = view.pods(Selection::GroupMember(&namespace, &name));
@@ -127,21 +158,21 @@ pub fn plan_member(
     let (terminating, others): (Vec<_>, Vec<_>) = others.partition(|pod| pod.is_terminating);
     let (uninjectable, unjoined): (Vec<_>, Vec<_>) =
         others.into_iter().partition(|pod| pod.uses_host_network);
-    let (mut pods, addresses) = evaluate_pods(view, &members, &name, registered.is_some());
+    let mut pods = evaluate_pods(view, &members, &name, registered.is_some());
     let injection = build_injection_condition(view, inputs, &pods, &uninjectable);
 
-    let accepted = (group
-        .filter(|_| rejection.is_none() && (policy.is_some() || should_leave(member))))
-    .map(|group| AcceptedMember {
-        view,
-        topic: inputs.topic,
-        member,
-        group,
-        policy,
-        pods: &members,
-        unjoined: &unjoined,
-        terminating: &terminating,
-    });
+    let accepted = group
+        .filter(|_| rejection.is_none() && (policy.is_some() || should_leave(member)))
+        .map(|group| AcceptedMember {
+            view,
+            topic: inputs.topic,
+            member,
+            group,
+            policy,
+            pods: &members,
+            unjoined: &unjoined,
+            terminating: &terminating,
+        });
     let plugin_policies = accepted.as_ref().and_then(AcceptedMember::check_plugin_policies);
     let migration = match &accepted {
         Some(accepted) => accepted.next_migration_status(plugin_policies.as_ref()),
@@ -171,9 +202,12 @@ pub fn plan_member(
             && registered
                 .is_some_and(|rows| rows.contains_key(&crds::pod::identity(&name, &namespace)))
             && view.pod(&namespace, &name).is_none_or(|pod| pod.pod.is_none()));
-    let mut conditions = Vec::from_iter(policy.and_then(|policy| match is_host {
-        true => policy_coverage::build_uncovered_host_condition(policy),
-        false => policy_coverage::build_unencrypted_traffic_condition(policy, member, &addresses),
+    let mut conditions = Vec::from_iter(policy.and_then(|policy| {
+        if is_host {
+            policy_coverage::build_uncovered_host_condition(policy)
+        } else {
+            policy_coverage::build_unencrypted_traffic_condition(policy, member, &pods)
+        }
     }));
     if let Some(accepted) = &accepted {
         conditions.extend(accepted.build_migration_conditions(migration.as_ref()));
@@ -206,15 +240,14 @@ pub fn plan_member(
     });
     let without_sidecar = running.iter().map(|pod| pod.name.clone());
     // A pod that gets no network sends nothing, and nothing that getvpn does would start it.
-    let joining_count = (starting.iter())
-        .filter(|pod| pod.node.is_some() && !migration::is_stuck(view, pod))
-        .count();
+    let joining_count =
+        starting.iter().filter(|pod| pod.node.is_some() && !migration::is_stuck(view, pod)).count();
     if running.is_empty() {
         conditions.extend(build_joining_pods_condition(joining_count));
     }
     let reports =
         pods.iter().filter_map(|pod| Some((pod.uid.clone(), view.report(&pod.uid)?.clone())));
-    let reports = BTreeMap::from_iter(reports);
+    let reports: BTreeMap<_, _> = reports.collect();
     pods.retain(|pod| pod.node.is_some());
     let status_inputs = MemberStatusInputs {
         member,
@@ -222,27 +255,32 @@ pub fn plan_member(
         rejection,
         group,
         pods: &pods,
-        without_sidecar: &Vec::from_iter(without_sidecar),
+        without_sidecar: &without_sidecar.collect::<Vec<_>>(),
         registered,
         reports: &reports,
         sidecar_image: &view.options().sidecar_image,
         injection,
     };
-    let status = GroupMemberStatus {
+    let mut status = GroupMemberStatus {
         migration,
         leaving,
-        traffic: (accepted.as_ref().filter(|_| !is_host))
+        traffic: accepted
+            .as_ref()
+            .filter(|_| !is_host)
             .and_then(|accepted| accepted.build_traffic_status(ledgers))
             .filter(traffic::has_content),
         exposure: accepted.as_ref().and_then(AcceptedMember::build_exposure_status),
         ..compute_status_with_conditions(&status_inputs, conditions)
     };
+    complete_health(view, member, accepted.as_ref(), &mut status);
 
     let is_starting = find_condition(&status.conditions, CONDITION_REGISTERED)
         .is_some_and(|condition| condition.reason == REASON_PODS_STARTING);
     let step = |status: Option<&MigrationStatus>| {
         status.map_or(MigrationStep::InboundOnly, |status| status.step)
     };
+    let watches_paths = find_condition(&status.conditions, health::CONDITION_DEGRADED).is_some()
+        || accepted.as_ref().is_some_and(AcceptedMember::has_unanswered_probes);
     MemberPlan {
         joining,
         may_begin: accepted.as_ref().is_some_and(AcceptedMember::may_begin),
@@ -254,11 +292,28 @@ pub fn plan_member(
             _ if joining_count > 0 || leaving.is_some_and(|phase| phase < LeavingPhase::Left) => {
                 TRANSITION_INTERVAL
             }
+            _ if watches_paths => PATH_INTERVAL,
             true => FAST_RESYNC_INTERVAL,
             false => RESYNC_INTERVAL,
         },
         status,
     }
+}
+
+fn complete_health(
+    view: &View<'_>,
+    member: &GroupMember,
+    accepted: Option<&AcceptedMember<'_>>,
+    status: &mut GroupMemberStatus,
+) {
+    let paths = accepted.map(AcceptedMember::list_path_problems).unwrap_or_default();
+    let mut next = health::complete(member.into(), &mut status.conditions, paths, &view.now.time());
+    // Such a status is written more often anyway, so its list can expire sooner.
+    if let Some(traffic) = &status.traffic {
+        let lifetime = SignedDuration::from_secs(MAX_STATUS_AGE_SECONDS);
+        next.expire_time = Time(traffic.update_time.0 + lifetime);
+    }
+    status.health = Some(next);
 }
 
 /// Combines the state of each pod that is not shutting down with that of its node and its member.
@@ -267,37 +322,33 @@ fn evaluate_pods(
     pods: &[&Workload],
     member: &String,
     has_member_list: bool,
-) -> (Vec<MemberPod>, Vec<PodAddresses>) {
+) -> Vec<Workload> {
     let agents = LazyCell::new(|| list_agents(view).running);
-    let evaluate = |workload: &&Workload| {
-        let mut pod = MemberPod::new(workload.member_pod()?)?;
+    let evaluate = |pod: &&Workload| {
+        let mut state = pod.member.clone();
         // Without a member list from the key servers, a ready pod is assumed to be registered.
         // However, the readiness probe covers only the groups that the pod joined at creation.
-        pod.ready &=
-            has_member_list || workload.pod_labels().injected_member_names().contains(member);
+        state.is_ready &=
+            has_member_list || pod.pod_labels().injected_member_names().contains(member);
         // A member on the node has no readiness probe.
-        pod.ready &= !pod.on_node || view.current_failure(&pod.uid).is_none();
-        if let Some(name) = &workload.node {
+        state.is_ready &= pod.kind != Kind::OnNode || view.current_failure(&pod.uid).is_none();
+        if let Some(name) = &pod.node {
             if view.node(name).is_some_and(|node| !is_node_ready(node)) {
-                pod.mark_node_unready();
-            } else if workload.kind == Kind::OnNode && !agents.contains(name.as_str()) {
-                pod.mark_agent_unavailable();
+                state.mark_unready(REASON_NODE_NOT_READY);
+            } else if pod.kind == Kind::OnNode && !agents.contains(name.as_str()) {
+                state.mark_unready(REASON_NODE_AGENT_UNAVAILABLE);
             }
         }
-        let addresses = PodAddresses {
-            pod: workload.name.clone(),
-            addresses: sorted_unique(workload.addresses.iter().copied()),
-        };
-        Some((pod, addresses))
+        Workload { member: state, ..Workload::clone(pod) }
     };
-    pods.iter().filter_map(evaluate).unzip()
+    pods.iter().filter(|pod| pod.counts_as_member()).map(evaluate).collect()
 }
 
 /// Builds the `InjectionAllowed` condition. `pods` already have a member.
 fn build_injection_condition(
     view: &View<'_>,
     inputs: &MemberInputs<'_>,
-    pods: &[MemberPod],
+    pods: &[Workload],
     uninjectable: &[&Workload],
 ) -> ConditionUpdate {
     let member = inputs.member;
@@ -322,6 +373,6 @@ fn build_injection_condition(
         namespace: labels,
         webhook: view.options().has_webhook,
         host_network,
-        no_tun_device: pods.iter().filter(|pod| pod.no_tun_device).count(),
+        no_tun_device: pods.iter().filter(|pod| pod.member.no_tun_device).count(),
     })
 }

@@ -14,18 +14,16 @@ use kube::ResourceExt;
 use serde_json::{Value, json};
 
 use super::index::{Selection, View};
+use crate::member_status::REASON_POD_CUT_OFF;
 use crate::objects::labels;
 use crate::pods::admissions::current_step;
 use crate::pods::injection::{
     build_group_leave_patch, build_label_repair_patch, build_removal_patch,
 };
 use crate::resources::deletion::admits_pods;
-use crate::resources::group_member::pods::{
-    REASON_NODE_AGENT_UNAVAILABLE, has_readiness_gate, is_ready, uses_node_agent,
-};
-use crate::resources::group_member::status::REASON_POD_CUT_OFF;
+use crate::resources::group_member::pods::{has_readiness_gate, is_ready, uses_node_agent};
 use crate::resources::pod_selection::{PodLabels, SelectorIndex};
-use crate::workload::{Identity, Kind, Workload};
+use crate::workload::{Identity, Kind, REASON_NODE_AGENT_UNAVAILABLE, Workload};
 
 const REASON_MEMBER_NOT_READY: &str = "MemberNotReady";
 
@@ -62,7 +60,11 @@ pub fn count_nodes_without_agent(view: &View<'_>) -> usize {
     let pods = view.identities(Selection::All).into_iter();
     let served =
         pods.filter(|pod| pod.kind == Kind::OnNode && !pod.is_finished && !pod.is_terminating);
-    BTreeSet::from_iter(served.filter_map(|pod| pod.node.as_deref())).difference(&running).count()
+    served
+        .filter_map(|pod| pod.node.as_deref())
+        .collect::<BTreeSet<_>>()
+        .difference(&running)
+        .count()
 }
 
 pub(super) fn has_node_placement(member: &GroupMember) -> bool {
@@ -75,7 +77,7 @@ pub(super) fn has_node_placement(member: &GroupMember) -> bool {
 /// Unused marks are removed at once, so that uninstalling getvpn leaves none behind.
 pub fn plan_node_labels(view: &View<'_>) -> Vec<(String, Value)> {
     let mut members =
-        (view.namespace_names()).flat_map(|name| view.settings(name).catalog().members.all());
+        view.namespace_names().flat_map(|name| view.settings(name).catalog().members.all());
     let are_agents_needed = members.any(has_node_placement);
     let agents = list_agents(view);
     let plan = |node: &Node| {
@@ -84,16 +86,17 @@ pub fn plan_node_labels(view: &View<'_>) -> Vec<(String, Value)> {
         pods.retain(|pod| pod.kind == Kind::OnNode);
         let mut patch = Value::Null;
         let is_labelled = labels::get(&node.metadata, NODE_LABEL) == Some(READY);
-        let should_be_labelled = match is_labelled {
-            false => are_agents_needed && agents.ready.contains(&*name),
+        let should_be_labelled = if is_labelled {
             // The label is in the `nodeSelector` of such a pod, so a restarted kubelet would
             // reject the pod without it.
-            true => (are_agents_needed && agents.scheduled.contains(&*name)) || !pods.is_empty(),
+            (are_agents_needed && agents.scheduled.contains(&*name)) || !pods.is_empty()
+        } else {
+            are_agents_needed && agents.ready.contains(&*name)
         };
         if should_be_labelled != is_labelled {
             patch["metadata"]["labels"][NODE_LABEL] = json!(should_be_labelled.then_some(READY));
         }
-        let is_needed = (pods.iter()).any(|pod| {
+        let is_needed = pods.iter().any(|pod| {
             !(pod.is_finished || pod.is_terminating || view.is_released(&pod.namespace))
         });
         if is_needed != labels::annotation(&node.metadata, NEEDED_ANNOTATION).is_some() {
@@ -157,7 +160,9 @@ pub fn plan_pod_updates(view: &View<'_>, namespace: &str) -> Vec<(PodName, PodUp
             continue;
         }
         let repair = build_label_repair_patch(pod).map(PodUpdate::RepairLabels);
-        (repair.or_else(|| build_group_leave_patch(pod).map(PodUpdate::Leave)).into_iter())
+        repair
+            .or_else(|| build_group_leave_patch(pod).map(PodUpdate::Leave))
+            .into_iter()
             .for_each(add);
     }
     updates
@@ -216,9 +221,9 @@ pub fn compare_members<'r>(
 ) -> (Vec<PodName>, Vec<&'r PodName>) {
     let members =
         view.pods(Selection::Node(node)).into_iter().filter(|pod| pod.kind == Kind::OnNode);
-    let mut missing = BTreeMap::from_iter(members.map(|pod| (pod.uid.as_str(), pod)));
-    let unknown =
-        Vec::from_iter(running.iter().filter(|pod| missing.remove(pod.uid.as_str()).is_none()));
+    let mut missing: BTreeMap<_, _> = members.map(|pod| (pod.uid.as_str(), pod)).collect();
+    let unknown: Vec<_> =
+        running.iter().filter(|pod| missing.remove(pod.uid.as_str()).is_none()).collect();
     let joining = missing.into_values().filter(|pod| pod.is_active());
     (joining.map(|pod| pod.pod_name()).collect(), unknown)
 }
@@ -259,6 +264,7 @@ pub fn has_left(view: &View<'_>, node: &str, pod: &PodName, current: &Pod) -> bo
         && (labels::has_opted_out(metadata)
             || (labels::role(metadata).is_none()
                 && labels::annotation(metadata, labels::INJECTED_ANNOTATION).is_none()
-                && !(selecting.into_iter())
+                && !selecting
+                    .into_iter()
                     .any(|member| has_node_placement(member) && admits_pods(member))))
 }

@@ -23,7 +23,7 @@ pub(super) fn list_dnat_candidates(
             &view.services(namespace),
             &view.endpoint_slices(namespace),
             &pods,
-            &Vec::from_iter(settings.resources().members.iter().map(AsRef::as_ref)),
+            &settings.resources().members.iter().map(AsRef::as_ref).collect::<Vec<_>>(),
             &networks_matched_by_rules(settings),
         )
     })

@@ -100,7 +100,8 @@ impl FormerMembers {
             };
             self.insert(vacant.address, former);
         }
-        self.terminating = (outsiders.iter())
+        self.terminating = outsiders
+            .iter()
             .filter(|it| it.is_terminating && is_earlier(it))
             .map(|pod| (pod.uid.clone(), Arc::clone(pod)))
             .collect();
@@ -123,7 +124,9 @@ impl FormerMembers {
         now: Instant,
     ) {
         self.by_address.retain(|_, it| now < it.left_at + TRACKING_PERIOD);
-        self.next_change = (self.by_address.values())
+        self.next_change = self
+            .by_address
+            .values()
             .flat_map(|it| [it.left_at + FORMER_MEMBER_TIMEOUT, it.left_at + TRACKING_PERIOD])
             .chain([self.takeover.start, self.takeover.end])
             .filter(|it| *it > now)
@@ -143,7 +146,9 @@ impl FormerMembers {
                 state.reassigned.insert(*address);
             }
         }
-        state.former_members = (self.by_address.iter())
+        state.former_members = self
+            .by_address
+            .iter()
             .filter(|(_, it)| it.is_blocked && now < it.left_at + FORMER_MEMBER_TIMEOUT)
             .map(|(address, _)| *address)
             .filter(|it| !state.members.contains(it))

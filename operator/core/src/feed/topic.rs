@@ -6,6 +6,7 @@
 mod contact;
 mod member_pods;
 mod pair_keys;
+mod peer_lists;
 mod reports;
 mod tenants;
 
@@ -28,6 +29,7 @@ use super::{ClusterState, FeedLinks};
 use crate::resources::host::OFFLINE_TIMEOUT;
 use contact::Contact;
 pub use pair_keys::KeyWarning;
+use peer_lists::PeerListState;
 pub use reports::PodState;
 
 /// Maximum time to wait for existing members to acknowledge a new pod's addresses. After the
@@ -69,6 +71,7 @@ pub struct MembershipTopic {
     /// The group's member pods, by namespace.
     namespaces: BTreeMap<String, member_pods::NamespaceMemberPods>,
     former_members: FormerMembers,
+    peer_lists: PeerListState,
     encrypting_namespaces: BTreeSet<String>,
     tenants: tenants::Tenants,
     links: FeedLinks,
@@ -87,6 +90,8 @@ pub struct MembershipTopic {
     reports: HashMap<u64, HashMap<String, (TrafficReport, Instant)>>,
     /// UIDs of the pods that have reported a change in their unencrypted flows.
     new_flows: BTreeSet<String>,
+    /// The stream of each pod whose report may name a peer, so that nothing reads all reports.
+    with_path_problems: BTreeMap<String, u64>,
     admits_from: Instant,
     last_sent: Instant,
     next_refresh: Instant,
@@ -97,6 +102,8 @@ pub struct MembershipTopic {
 struct MemberPodEntry {
     namespace: String,
     name: String,
+    /// The hash of the UID, which each update would otherwise compute for every pod.
+    owner: u64,
     node: String,
     is_host: bool,
     is_terminating: bool,
@@ -152,6 +159,7 @@ impl MembershipTopic {
             pods: BTreeMap::new(),
             namespaces: BTreeMap::new(),
             former_members: FormerMembers::new(elected + POD_START_DELAY_AFTER_ELECTION),
+            peer_lists: PeerListState::default(),
             encrypting_namespaces: BTreeSet::new(),
             tenants: tenants::Tenants::default(),
             links: FeedLinks::default(),
@@ -161,6 +169,7 @@ impl MembershipTopic {
             pending_address_acks: BTreeMap::new(),
             reports: HashMap::new(),
             new_flows: BTreeSet::new(),
+            with_path_problems: BTreeMap::new(),
             admits_from: elected + POD_START_DELAY_AFTER_ELECTION,
             last_sent: now,
             next_refresh: now,
@@ -174,8 +183,14 @@ impl MembershipTopic {
         if matches!(subscriber, Subscriber::Sidecar { .. }) {
             self.remove_streams(|_, other| *other == subscriber);
         }
+        if let Some(snapshot) = self.publisher.subscribe(id) {
+            self.outputs.push((id, snapshot));
+            if !self.peer_lists.is_empty() {
+                let lists = self.peer_lists.select(&mut self.publisher, id, &subscriber);
+                self.outputs.extend(lists.into_iter().map(|line| (id, line)));
+            }
+        }
         self.streams.insert(id, subscriber);
-        self.outputs.extend(self.publisher.subscribe(id).map(|line| (id, line)));
     }
 
     pub fn unsubscribe(&mut self, id: u64) {
@@ -238,6 +253,11 @@ impl MembershipTopic {
         false
     }
 
+    /// Returns whether members may still be following an earlier leader.
+    pub fn is_new(&self, now: Instant) -> bool {
+        now < self.admits_from + 2 * crds::feed::IDLE_TIMEOUT
+    }
+
     /// Takes effect with the next [`Self::publish`].
     pub fn set_links(&mut self, links: FeedLinks) {
         self.links = links;
@@ -279,18 +299,26 @@ impl MembershipTopic {
         if self.namespaces.values().any(|it| it.has_migrating_pods) {
             items.steps = self.migration_steps_by_address();
         }
-        let line = match self.publisher.published_state() {
-            None => Some(self.publisher.publish_snapshot(FeedState {
-                serves_configuration: true,
-                sums_traffic: true,
-                ..Update::diff_with_ports(&FeedState::default(), &items, ports).add
-            })),
-            Some(old) => {
-                let update = Some(Update::diff_with_ports(old, &items, ports));
-                update.filter(|it| !it.is_empty()).and_then(|it| self.publisher.publish_update(it))
+        match self.publisher.published_state() {
+            None => {
+                let line = self.publisher.publish_snapshot(FeedState {
+                    serves_configuration: true,
+                    sums_traffic: true,
+                    ..Update::diff_with_ports(&FeedState::default(), &items, ports).add
+                });
+                self.broadcast(Some(line), now);
+                self.publish_peer_lists(true);
             }
-        };
-        self.broadcast(line, now);
+            Some(old) => {
+                let update = Update::diff_with_ports(old, &items, ports);
+                // A member that acknowledges a new pod then also has the pod's permissions.
+                self.publish_peer_lists(false);
+                if !update.is_empty() {
+                    let line = self.publisher.publish_update(update);
+                    self.broadcast(line, now);
+                }
+            }
+        }
         for (uid, has_new_address) in self.changed.drain(..) {
             if let Some(entry) = self.pods.get_mut(&uid) {
                 entry.step_since = self.publisher.last_sequence();
@@ -299,6 +327,16 @@ impl MembershipTopic {
                 }
             }
         }
+    }
+
+    fn publish_peer_lists(&mut self, is_first: bool) {
+        let streams = self.streams.iter();
+        self.outputs.extend(self.peer_lists.publish(&mut self.publisher, streams, is_first));
+    }
+
+    /// Returns, once, each namespace whose NetworkPolicies have begun to select too many peers.
+    pub fn take_namespaces_over_budget(&mut self) -> Vec<String> {
+        std::mem::take(&mut self.peer_lists.unreported)
     }
 
     /// Returns when [`Self::publish`] must be called even if the cluster is unchanged.
@@ -334,7 +372,8 @@ impl MembershipTopic {
             let line = self.publisher.publish_update(Update::default());
             self.broadcast(line, now);
         }
-        let (pods, publisher) = (&self.pods, &self.publisher);
+        let pods = &self.pods;
+        let publisher = &self.publisher;
         // A new pod may start once every connected member has acknowledged the update with the
         // pod's addresses. Find the sequence number that the slowest of these members has reached.
         let slowest = publisher.subscribers().map(|id| publisher.last_acked_sequence(id)).min();
@@ -379,7 +418,8 @@ impl MembershipTopic {
                 others.flat_map(|(.., addresses)| *addresses).copied().collect();
             behind.sort_unstable();
             if barrier.behind.as_ref() != Some(&behind) {
-                let (pod, behind) = (uid.clone(), behind.clone());
+                let pod = uid.clone();
+                let behind = behind.clone();
                 self.outputs.push((stream, encode(&Response::Admitted { pod, behind })));
             }
             barrier.due = self.next_refresh;
@@ -404,7 +444,8 @@ impl MemberPodEntry {
     }
 
     fn last_contact(&self, contacts: &HashMap<u64, Contact>) -> Option<Contact> {
-        let (own, stream) = (self.contact?, self.stream.and_then(|id| contacts.get(&id)));
+        let own = self.contact?;
+        let stream = self.stream.and_then(|id| contacts.get(&id));
         Some(stream.map_or(own, |it| it.since(own.last)))
     }
 

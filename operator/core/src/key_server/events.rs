@@ -125,7 +125,8 @@ fn build_signing_key_rotated_event(
     before: &GetVpnGroupStatus,
     after: &GetVpnGroupStatus,
 ) -> Option<PendingEvent> {
-    let (previous, current) = (before.signing_key.as_ref()?, after.signing_key.as_ref()?);
+    let previous = before.signing_key.as_ref()?;
+    let current = after.signing_key.as_ref()?;
     let note = format!("rekeys are signed by {} from now on", current.fingerprint);
     (previous.fingerprint != current.fingerprint)
         .then(|| PendingEvent::new(EventReason::SigningKeyRotated, "Rekey", note))

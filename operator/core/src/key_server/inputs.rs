@@ -18,7 +18,7 @@ use crate::resources::rejection::Rejectable as _;
 pub const MAX_REPLICAS: usize = 8;
 
 /// Operator command-line settings that apply to the key servers of all groups.
-#[derive(Clone, Debug, PartialEq, Eq)]
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct KeyServerDefaults {
     /// Default image of key servers.
     pub image: String,
@@ -143,7 +143,7 @@ impl KeyServerInputs {
             sorted_unique(by_certificate.map(|group| name_or_empty(&group.metadata)));
         let namespace = owner.metadata.namespace.clone().unwrap_or_default();
         let default_class =
-            (defaults.priority_class.clone()).filter(|_| namespace == defaults.operator_namespace);
+            defaults.priority_class.clone().filter(|_| namespace == defaults.operator_namespace);
         Ok(Self {
             namespace,
             group: name_or_empty(&owner.metadata),
@@ -167,7 +167,8 @@ impl KeyServerInputs {
             pre_shared_keys: all.iter().find_map(|group| pre_shared_key_secret(group)),
             trusted_groups,
             linked_cas: String::new(),
-            ca_secrets: (all.iter())
+            ca_secrets: all
+                .iter()
                 .filter_map(|group| {
                     let secret = certificate_settings(group).ca_secret_ref?;
                     Some((name_or_empty(&group.metadata), secret.name))
@@ -203,7 +204,8 @@ pub fn find_groups_sharing_key_servers<'a>(
         })
         .collect();
     candidates.sort_by_cached_key(|group| creation_order_key(&group.metadata));
-    let (mut accepted, mut rejected) = (vec![host], Vec::new());
+    let mut accepted = vec![host];
+    let mut rejected = Vec::new();
     for guest in candidates {
         match accepted.iter().try_for_each(|first| check_compatible_authentication(first, guest)) {
             Ok(()) => accepted.push(guest),
@@ -234,7 +236,8 @@ fn check_compatible_authentication(
         return reject("spec.authentication.preSharedKeySecretRef", message);
     }
     let both_by_certificate = uses_certificates(first) && uses_certificates(candidate);
-    let (own, theirs) = (certificate_settings(candidate), certificate_settings(first));
+    let own = certificate_settings(candidate);
+    let theirs = certificate_settings(first);
     if both_by_certificate && (own.issuer != theirs.issuer || own.secret_ref != theirs.secret_ref) {
         let message = format!(
             "must use the same issuer and Secret as `{first_name}`: shared key servers have one certificate"

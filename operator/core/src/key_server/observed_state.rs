@@ -5,7 +5,7 @@ use std::cmp::Reverse;
 use std::collections::BTreeMap;
 use std::net::IpAddr;
 
-use crds::admin::status::{RefusedPeer, ServerRole, ServerStatus};
+use crds::admin::status::{GroupStatus, RefusedPeer, ServerRole, ServerStatus};
 use k8s_openapi::api::apps::v1::StatefulSet;
 use k8s_openapi::api::core::v1::{ContainerStatus, Pod, PodStatus};
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::ObjectMeta;
@@ -146,6 +146,26 @@ impl ObservedKeyServers {
         primaries
             .filter(|(_, status)| status.role == ServerRole::Primary)
             .max_by_key(|(_, status)| (Reverse(rejection_count(&status.name)), status.term))
+    }
+
+    /// Returns the ID of the primary's Raft cluster.
+    pub fn formation(&self) -> Option<&str> {
+        self.primary()?.1.formation.as_deref()
+    }
+
+    /// Returns the primary's status of the group `name`.
+    pub fn find_group(&self, name: &str) -> Option<&GroupStatus> {
+        self.primary()?.1.groups.iter().find(|group| group.name == name)
+    }
+
+    /// Records a status that the primary has returned.
+    pub(crate) fn replace_group(&mut self, status: GroupStatus) {
+        if let Some((ordinal, _)) = self.primary()
+            && let Some(server) = self.servers.get_mut(&ordinal)
+        {
+            server.groups.retain(|group| group.name != status.name);
+            server.groups.push(status);
+        }
     }
 
     /// Returns the key servers that are refused as Raft peers, according to the leader. If there is

@@ -87,7 +87,8 @@ pub fn format_name_conflicts(conflicts: &[ConflictingObject]) -> String {
 /// Returns whether the operator owns an existing object. Compares the object's labels and
 /// controller reference with the desired metadata.
 pub fn is_owned_by_operator(desired: &ObjectMeta, existing: &ObjectMeta) -> bool {
-    let (ours, theirs) = (find_controller_reference(desired), find_controller_reference(existing));
+    let ours = find_controller_reference(desired);
+    let theirs = find_controller_reference(existing);
     if let (Some(ours), Some(theirs)) = (ours, theirs)
         && ours.uid == theirs.uid
     {

@@ -23,7 +23,9 @@ use crate::objects::{fingerprint, labels};
 use crate::resources::group_sharing;
 use crate::resources::policy::PolicySummary;
 
-pub use availability::CONDITION_KEY_SERVERS_AVAILABLE;
+pub use availability::{
+    CONDITION_KEY_SERVERS_AVAILABLE, REASON_QUORUM_AT_RISK, REASON_QUORUM_LOST,
+};
 pub use group_conditions::{
     CONDITION_MEMBERS_NEWER_THAN_KEY_SERVERS, CONDITION_ORPHANED_PODS, CONDITION_POLICY_ACCEPTED,
 };
@@ -33,7 +35,7 @@ pub use status_inputs::{GroupStatusInputs, KeyServerSetInfo, MemberCounts, Perma
 /// Reason shared by several conditions while a group is being set up.
 pub const REASON_PROVISIONING: &str = "Provisioning";
 
-/// Tolerance for clock jitter in `status.keys.nextRekeyTime`, in seconds. Changes within this
+/// Tolerance for clock jitter in the times of `status.keys`, in seconds. Changes within this
 /// tolerance are ignored.
 const NEXT_REKEY_TOLERANCE_SECONDS: i64 = 15;
 
@@ -72,6 +74,7 @@ pub fn compute_status_with_conditions(
     GetVpnGroupStatus {
         on_deletion: Some(crds::v1alpha1::OnGroupDeletion::WaitForPods),
         links: previous.links.clone(),
+        health: previous.health,
         observed_generation: generation,
         conditions: build_conditions(&updates, &previous.conditions, generation, &now),
         key_servers: build_key_servers_status(inputs, previous.key_servers.as_ref()),
@@ -269,33 +272,33 @@ fn build_policy_status(
         security_associations: saturating_i32(summary.security_associations),
         revision: summary.revision.clone(),
         implicit_rules: saturating_i32(summary.implicit_rules),
-        pair_keys: match is_active {
-            true => summary.pair_keys.clone(),
-            false => previous.map(|it| it.pair_keys.clone()).unwrap_or_default(),
+        pair_keys: if is_active {
+            summary.pair_keys.clone()
+        } else {
+            previous.map(|it| it.pair_keys.clone()).unwrap_or_default()
         },
     }
 }
 
 fn build_keys_status(view: &GroupStatus, previous: Option<&KeysStatus>, now: &Time) -> KeysStatus {
     let last = view.last_rekey.as_ref();
-    let next = view.next_rekey_ms.and_then(|milliseconds| {
+    let to_time = |milliseconds: Option<u64>, before: Option<Time>| {
         let now = u64::try_from(now.0.as_millisecond()).ok()?;
-        time_from_millis(now.saturating_add(milliseconds))
-    });
-    let before = previous.and_then(|previous| previous.next_rekey_time.clone());
-    let next_rekey_time = match (next, before) {
-        (Some(next), Some(before))
-            if (next.0.as_second() - before.0.as_second()).abs()
-                <= NEXT_REKEY_TOLERANCE_SECONDS =>
-        {
-            Some(before)
-        }
-        (next, _) => next,
+        let time = time_from_millis(now.saturating_add(milliseconds?))?;
+        let is_close = |before: &Time| {
+            (time.0.as_second() - before.0.as_second()).abs() <= NEXT_REKEY_TOLERANCE_SECONDS
+        };
+        before.filter(is_close).or(Some(time))
     };
+    let previous = previous.cloned().unwrap_or_default();
     KeysStatus {
         epoch: saturating_json_int(view.generation),
         last_rekey_time: last.and_then(|last| time_from_millis(last.committed_unix_ms)),
-        next_rekey_time,
+        next_rekey_time: to_time(view.next_rekey_ms, previous.next_rekey_time),
+        expire_time: match view.keys_left_ms {
+            Some(0) => previous.expire_time,
+            left => to_time(left, previous.expire_time),
+        },
         last_rekey_acknowledged: last.and_then(|last| {
             let acknowledged = last.acknowledged?;
             // Omit the number of member acknowledgements while the rekey is in progress, because

@@ -100,12 +100,12 @@ impl Access {
             access.ca_bundle += &format!("{}\n", members.ca_bundle.trim_end());
             match &members.namespaces {
                 Some(names) => {
-                    (access.suffixes).extend(names.iter().map(|name| format!(".{name}.{domain}")))
+                    access.suffixes.extend(names.iter().map(|name| format!(".{name}.{domain}")))
                 }
                 None => access.suffixes.push(format!(".{domain}")),
             }
             let evicted = members.evicted.iter();
-            (access.evicted).extend(evicted.map(|name| format!("FQDN:{name}.{domain}")));
+            access.evicted.extend(evicted.map(|name| format!("FQDN:{name}.{domain}")));
         }
         Some(access)
     }

@@ -71,7 +71,7 @@ pub struct SiteState {
 impl SiteState {
     pub fn is_member(&self, address: IpAddr) -> bool {
         self.members.contains_key(&address)
-            || (self.gateway_networks.iter()).any(|network| network.contains(&address))
+            || self.gateway_networks.iter().any(|network| network.contains(&address))
     }
 
     /// Removes what the other site may not claim, and returns whether there was any. Its
@@ -98,7 +98,7 @@ impl SiteState {
                 && is_workload(name)
                 && count.next().is_some()
         });
-        (self.gateway_networks)
+        self.gateway_networks
             .retain(|network| scope.remote.iter().any(|remote| remote.contains(network)));
         self.gateway_networks.truncate(MAX_NAMES);
         let mut count = 0..MAX_ENDPOINTS;
@@ -133,7 +133,7 @@ fn is_valid(members: &LinkMembers) -> bool {
 fn is_name(text: &str, max_len: usize) -> bool {
     let is_valid = |byte: u8| byte.is_ascii_alphanumeric() || byte == b'-';
     text.len() <= max_len
-        && (text.split('.')).all(|label| !label.is_empty() && label.bytes().all(is_valid))
+        && text.split('.').all(|label| !label.is_empty() && label.bytes().all(is_valid))
 }
 
 /// The result of polling the other site.

@@ -45,15 +45,14 @@ pub fn check_link<'a>(
     if site.name == *name {
         return Err(format!("both sites have the name `{name}`; rename one"));
     }
-    if let Some(invalid) = (link.addresses.iter()).find(|text| text.parse::<SocketAddr>().is_err())
-    {
+    if let Some(invalid) = link.addresses.iter().find(|text| text.parse::<SocketAddr>().is_err()) {
         return Err(format!(
             "the address `{}` of `{name}` must have the form IP:PORT",
             invalid.escape_debug()
         ));
     }
     let remote = parse_networks(&link.networks);
-    let nodes = Vec::from_iter(local.nodes.iter().copied().map(IpNet::from));
+    let nodes: Vec<_> = local.nodes.iter().copied().map(IpNet::from).collect();
     let own = |what: &str| format!("{what} of `{}`", site.name);
     let mut taken = vec![
         (own("the pod network"), parse_networks(&site.networks)),

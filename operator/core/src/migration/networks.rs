@@ -8,16 +8,16 @@ use crds::policy::{self, ACCEPT_UNENCRYPTED, Action, GroupPolicy, Rule};
 use crds::v1alpha1::{Direction, GetVpnGroup, GroupMember, MigrationStatus, MigrationStep};
 
 use super::{
-    MigrationBlockers, MigrationPlanner, REASON_MIGRATING, format_problem_and_affected_objects,
-    is_released,
+    Blocker, MigrationBlockers, MigrationPlanner, REASON_MIGRATING,
+    format_problem_and_affected_objects, is_released, wait_for, wait_if,
 };
+use crate::member_status::CONDITION_REGISTERED;
 use crate::migration::plugin_policies::REASON_NOT_ENFORCED;
 use crate::objects::conditions::{
     CONDITION_MIGRATED, CONDITION_READY, ConditionStatus, ConditionUpdate, find_condition,
     is_condition_true,
 };
 use crate::objects::list_utils::sorted_unique;
-use crate::resources::group_member::status::CONDITION_REGISTERED;
 use crate::resources::pod_selection::group_member_name;
 use crate::resources::rule_expansion::is_multicast;
 
@@ -94,10 +94,11 @@ impl GroupMigrationInputs<'_> {
     pub fn find_blockers(&self) -> MigrationBlockers {
         let Some(registered) = self.registered else {
             return MigrationBlockers {
-                not_applied: Some(
-                    "the key servers have not applied the migration step yet".to_owned(),
-                ),
-                ..MigrationBlockers::default()
+                applied: Err(Blocker::new(
+                    "the key servers have not applied the migration step yet",
+                )),
+                ready: Ok(()),
+                working: Ok(()),
             };
         };
         let unacknowledged = registered.iter().filter(|(_, it)| it.missed_rekeys > 0);
@@ -112,7 +113,9 @@ impl GroupMigrationInputs<'_> {
             let Some(status) = &member.status else {
                 return false;
             };
+            // The identity of a joined host also has the ID of its token.
             if member.spec.pod_selector.is_some()
+                || member.spec.host.is_some()
                 || status.pods.as_ref().is_some_and(|it| it.injected > 0)
             {
                 return is_condition_true(&status.conditions, CONDITION_REGISTERED);
@@ -136,11 +139,10 @@ impl GroupMigrationInputs<'_> {
                 (registered.len() < 2).then(|| "fewer than two members are registered".to_owned())
             });
         MigrationBlockers {
-            not_applied: unacknowledged
-                .clone()
-                .or_else(|| is_sending.then(|| "sending the step to the members".to_owned())),
-            not_ready,
-            failure: unacknowledged,
+            applied: wait_for(unacknowledged.clone())
+                .and(wait_if(is_sending, "sending the step to the members")),
+            ready: wait_for(not_ready),
+            working: wait_for(unacknowledged),
         }
     }
 }

@@ -134,7 +134,7 @@ impl Selecting<'_> {
 impl PluginPolicies {
     /// Returns whether any resource of `cilium.io` exists. Tetragon's do on any network.
     pub fn serves_cilium_group(&self) -> bool {
-        (self.served.keys()).any(|resource| resource.ends_with(".cilium.io"))
+        self.served.keys().any(|resource| resource.ends_with(".cilium.io"))
     }
 
     pub fn serves_cilium_endpoints(&self) -> bool {
@@ -143,17 +143,17 @@ impl PluginPolicies {
 
     pub fn find_selecting(&self, namespace: &NamespacePods<'_>) -> Selecting<'_> {
         let pods = namespace.pods.iter().map(|labels| Some(*labels));
-        let pods = Vec::from_iter(pods.chain(namespace.pods.is_empty().then_some(None)));
+        let pods: Vec<_> = pods.chain(namespace.pods.is_empty().then_some(None)).collect();
         let selects = |subject: &Subject| {
-            (pods.iter()).any(|&pod| subject.may_select(&Target { namespace, pod }))
+            pods.iter().any(|&pod| subject.may_select(&Target { namespace, pod }))
         };
         let has_peers = |network: &IpNet| {
             let mut peers = namespace.peer_networks.iter();
             peers.any(|peers| peers.contains(network) || network.contains(peers))
         };
         let selecting = self.policies.iter().filter(|policy| {
-            (policy.namespace.as_ref()).is_none_or(|name| name == namespace.name)
-                && (policy.only_networks.as_ref()).is_none_or(|only| only.iter().any(has_peers))
+            policy.namespace.as_ref().is_none_or(|name| name == namespace.name)
+                && policy.only_networks.as_ref().is_none_or(|only| only.iter().any(has_peers))
                 && policy.subjects.iter().any(selects)
         });
         Selecting {
@@ -206,7 +206,7 @@ impl PluginPolicies {
     pub fn build_opening(&self, opening: &Opening) -> Vec<Value> {
         let in_use = self.policies.iter().filter_map(|policy| policy.dialect);
         let applied = self.openings.iter().map(|opening| opening.dialect);
-        let dialects = BTreeSet::from_iter(in_use.chain(applied)).into_iter();
-        (dialects.flat_map(|dialect| opening.build(dialect, &self.served))).collect()
+        let dialects = in_use.chain(applied).collect::<BTreeSet<_>>().into_iter();
+        dialects.flat_map(|dialect| opening.build(dialect, &self.served)).collect()
     }
 }

@@ -15,13 +15,13 @@ use crds::feed::TrafficReport;
 use crds::v1alpha1::MigrationStep::{self, Bidirectional, InboundOnly, InboundOptional, Strict};
 use crds::v1alpha1::{
     BlockedFlows, ExposureReason, FlowDirection, GetVpnGroup, GroupMember, MemberDirection,
-    MigrationStatus, Outsiders,
+    MigrationStatus, Outsiders, WaitingReason,
 };
 use k8s_openapi::api::networking::v1::NetworkPolicy;
 
 use super::{
-    MigrationBlockers, MigrationPlanner, REHEARSAL_FAILED_PREFIX, REHEARSAL_PASSED_MESSAGE,
-    format_problem_and_affected_objects, is_released, networks,
+    Blocker, Check, MigrationBlockers, MigrationPlanner, format_problem_and_affected_objects,
+    is_released, networks, wait_for, wait_if,
 };
 use crate::feed::PodState;
 use crate::link;
@@ -119,22 +119,25 @@ struct OwnPods<'a> {
 impl MemberMigrationInputs<'_> {
     /// Moves the migration by at most one step and returns the new status.
     pub fn advance(&self) -> MigrationStatus {
-        let (status, own) = (self.status, self.select_own_pods());
+        let status = self.status;
+        let own = self.select_own_pods();
         let findings = self.collect_findings(&own);
         let mut blockers = self.find_blockers(&own, &findings);
         if !self.is_overdue_for_other_namespaces(&findings) {
             // Most problems go away by themselves, so wait a little for them first.
             let problem = self.describe_other_namespaces(&findings);
-            match status.step < self.controller.goal.min(Bidirectional) {
-                true => blockers.not_ready = blockers.not_ready.or(problem),
-                false => blockers.not_applied = blockers.not_applied.or(problem),
+            if status.step < self.controller.goal.min(Bidirectional) {
+                blockers.ready = blockers.ready.and(wait_for(problem))
+            } else {
+                blockers.applied = blockers.applied.and(wait_for(problem))
             }
         }
         let held_back = self.follow_held_back(&own, &findings);
         if status.step == self.controller.goal {
-            blockers.not_applied = (blockers.not_applied)
-                .or_else(|| held_back::describe(&held_back))
-                .or_else(|| self.find_blocker_before_completing());
+            blockers.applied = blockers
+                .applied
+                .and(wait_for(held_back::describe(&held_back)))
+                .and_then(|()| self.check_before_completing());
         }
         let mut next = self.controller.advance_migration(status, || blockers);
         if next.step > InboundOnly {
@@ -143,7 +146,7 @@ impl MemberMigrationInputs<'_> {
             let held_back = held_back::describe(&next.held_back);
             if let (Some(reason), Some(held_back)) = (&mut next.waiting_for, held_back)
                 && next.step < self.controller.goal
-                && reason != super::PAUSED_MESSAGE
+                && next.waiting_reason != Some(WaitingReason::Paused)
             {
                 *reason = format!("{reason}; {held_back}");
             }
@@ -183,44 +186,46 @@ impl MemberMigrationInputs<'_> {
     }
 
     fn find_blockers(&self, own: &OwnPods<'_>, findings: &Findings<'_>) -> MigrationBlockers {
-        let not_ready = match self.status.step {
-            InboundOnly => self.find_blocker_before_encrypting(own, findings),
-            InboundOptional => (self.describe_breakage(&findings.own, InboundOptional))
-                .or_else(|| self.describe_pods_without_probes(own))
-                .or_else(|| findings.own.describe_pending_probes())
-                .or_else(|| self.describe_stale_endpoints()),
-            Bidirectional | Strict => self.find_strict_mode_blocker(&own.states),
+        let ready = match self.status.step {
+            InboundOnly => self.check_before_encrypting(own, findings),
+            InboundOptional => self.check_before_refusing_plaintext(own, findings),
+            Bidirectional | Strict => self.check_before_refusing_outsiders(&own.states),
         };
         let plugin_policies = self
             .plugin_policies
             .filter(|_| self.status.step == InboundOnly && self.controller.goal > InboundOnly);
         // Name what needs a decision even while the members are still starting.
         let not_applied =
-            (self.describe_unconfirmed_step(own, findings)).map(|reason| match plugin_policies {
+            self.describe_unconfirmed_step(own, findings).map(|reason| match plugin_policies {
                 Some(policies) => format!("{policies}; {reason}"),
                 None => reason,
             });
         MigrationBlockers {
-            not_applied,
-            not_ready,
-            failure: (findings.own.describe_failure())
-                .or_else(|| self.describe_newly_unready_pods()),
+            applied: wait_for(not_applied),
+            ready,
+            working: wait_for(findings.own.describe_failure())
+                .and_then(|()| wait_for(self.describe_newly_unready_pods())),
         }
     }
 
-    /// Evaluates the rehearsal, which is the step `InboundOnly`.
-    fn find_blocker_before_encrypting(
-        &self,
-        own: &OwnPods<'_>,
-        findings: &Findings<'_>,
-    ) -> Option<String> {
+    fn check_before_refusing_plaintext(&self, own: &OwnPods<'_>, findings: &Findings<'_>) -> Check {
+        wait_for(self.describe_breakage(&findings.own, InboundOptional))?;
+        wait_for(self.describe_pods_without_probes(own))?;
+        wait_for(findings.own.describe_pending_probes())?;
+        wait_for(self.describe_stale_endpoints())
+    }
+
+    fn check_pods_have_started(&self, own: &OwnPods<'_>) -> Check {
+        wait_for(self.describe_pods_without_member())?;
         // The operator may not yet have seen every pod that has just joined the group.
         let is_early = self.seconds_in_step() < MIN_PROBE_ROUNDS.into();
-        let starting = self
-            .describe_pods_without_member()
-            .or_else(|| is_early.then(|| "waiting for the pods to join".to_owned()))
-            .or_else(|| self.describe_pods_without_probes(own))
-            .or_else(|| self.describe_terminating_pods_without_keys());
+        wait_if(is_early, "waiting for the pods to join")?;
+        wait_for(self.describe_pods_without_probes(own))?;
+        wait_for(self.describe_terminating_pods_without_keys())
+    }
+
+    /// Evaluates the rehearsal, which is the step `InboundOnly`.
+    fn check_before_encrypting(&self, own: &OwnPods<'_>, findings: &Findings<'_>) -> Check {
         let duration = self.controller.spec.hold_seconds.max(FLOW_REPORT_SECONDS);
         let reports = own.states.iter().filter_map(|it| it.report);
         let observed = reports.map(|(it, _)| i64::from(it.observed_seconds)).max();
@@ -228,42 +233,49 @@ impl MemberMigrationInputs<'_> {
         let may_drop = findings.has_network_policies
             || announces_flows(self.group)
             || link::list_active(self.group).next().is_some();
-        let watching = (is_short && (may_drop || self.is_rehearsal))
-            .then(|| format!("watching the unencrypted traffic for {duration} s"));
+        let watching = wait_if(
+            is_short && (may_drop || self.is_rehearsal),
+            format!("watching the unencrypted traffic for {duration} s"),
+        );
         let plugin_policies = self.plugin_policies.map(str::to_owned);
         let breakage = self.describe_breakage(&findings.own, InboundOnly);
         if !self.is_rehearsal {
-            return plugin_policies
-                .or_else(|| self.describe_earlier_migration_in_progress())
-                .or(breakage)
-                .or(starting)
-                .or_else(|| findings.own.describe_pending_probes())
-                .or(watching);
+            wait_for(plugin_policies)?;
+            wait_for(self.describe_earlier_migration_in_progress())?;
+            wait_for(breakage)?;
+            self.check_pods_have_started(own)?;
+            wait_for(findings.own.describe_pending_probes())?;
+            return watching;
         }
+        self.check_pods_have_started(own)?;
+        watching?;
         let all = [plugin_policies, breakage, self.describe_other_namespaces(findings)];
-        let failures = Vec::from_iter(all.into_iter().flatten());
-        Some(starting.or(watching).unwrap_or_else(|| match failures.is_empty() {
-            true => REHEARSAL_PASSED_MESSAGE.to_owned(),
-            false => format!("{REHEARSAL_FAILED_PREFIX}{}", failures.join("; ")),
-        }))
+        let failures: Vec<_> = all.into_iter().flatten().collect();
+        let (reason, message) = if failures.is_empty() {
+            let message = "the rehearsal found nothing that encryption would break";
+            (WaitingReason::RehearsalPassed, message.to_owned())
+        } else {
+            (
+                WaitingReason::RehearsalFailed,
+                format!("the rehearsal failed: {}", failures.join("; ")),
+            )
+        };
+        Err(Blocker { reason: Some(reason), message })
     }
 
-    /// Returns why the condition `Migrated` would be wrong at the last step.
-    fn find_blocker_before_completing(&self) -> Option<String> {
+    /// Waits while the condition `Migrated` would be wrong at the last step.
+    fn check_before_completing(&self) -> Check {
         if self.is_turning_off() {
             // With that record, the next GroupMember would skip its migration.
-            return (self.is_recorded && self.status.step == InboundOnly)
-                .then(|| "waiting for the group's status".to_owned());
+            let is_recorded = self.is_recorded && self.status.step == InboundOnly;
+            return wait_if(is_recorded, "waiting for the group's status");
         }
-        let terminating = self.terminating.iter().map(|name| format!("`{name}`"));
-        self.describe_pods_without_member()
-            .or_else(|| {
-                format_problem_and_affected_objects(
-                    "pods that do not encrypt are still terminating",
-                    terminating,
-                )
-            })
-            .or_else(|| self.describe_stale_endpoints())
+        wait_for(self.describe_pods_without_member())?;
+        wait_for(format_problem_and_affected_objects(
+            "pods that do not encrypt are still terminating",
+            self.terminating.iter().map(|name| format!("`{name}`")),
+        ))?;
+        wait_for(self.describe_stale_endpoints())
     }
 
     fn describe_pods_without_member(&self) -> Option<String> {
@@ -295,7 +307,8 @@ impl MemberMigrationInputs<'_> {
         });
         format_problem_and_affected_objects(
             "waiting for keys",
-            (without_keys.map(|pod| self.display_name(pod)))
+            without_keys
+                .map(|pod| self.display_name(pod))
                 .chain(unknown.map(|pod| format!("`{}`", pod.name))),
         )
     }
@@ -408,11 +421,10 @@ impl MemberMigrationInputs<'_> {
             .then(|| format!("wave {first} is not complete"))
     }
 
-    /// Returns why it is not yet safe to block connections from non-members (`outsiders: Deny`), or
-    /// `None` if it is safe.
-    fn find_strict_mode_blocker(&self, own_pods: &[&PodState<'_>]) -> Option<String> {
+    /// Waits until it is safe to block connections from non-members (`outsiders: Deny`).
+    fn check_before_refusing_outsiders(&self, own_pods: &[&PodState<'_>]) -> Check {
         if self.active_outsiders == BlockedFlows::Cut {
-            return None;
+            return Ok(());
         }
         let hold = self.controller.spec.hold_seconds.unsigned_abs();
         let reports = || own_pods.iter().filter_map(|it| Some(it.report?.0));
@@ -431,14 +443,11 @@ impl MemberMigrationInputs<'_> {
             self.describe_pods_without_matching_report(
                 "waiting for a complete list of flows",
                 own_pods,
-                |report| (report.seconds_since_overflow).is_none_or(|seconds| seconds >= hold),
+                |report| report.seconds_since_overflow.is_none_or(|seconds| seconds >= hold),
             )
         });
-        match blocker {
-            Some(blocker) => Some(format!(
-                "{blocker}; to refuse them without waiting, set `activeOutsiders: Cut`"
-            )),
-            None => is_early.then(|| format!("watching for outsiders for {hold} s")),
-        }
+        let hint = "to refuse them without waiting, set `activeOutsiders: Cut`";
+        wait_for(blocker.map(|blocker| format!("{blocker}; {hint}")))?;
+        wait_if(is_early, format!("watching for outsiders for {hold} s"))
     }
 }

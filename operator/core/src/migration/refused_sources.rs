@@ -32,7 +32,7 @@ pub fn list_refused_sources(
     let own =
         associations.filter(|it| GroupKey::from_association(it) == GroupKey::from_member(member));
     let rules = own.flat_map(|association| &association.spec.rules);
-    let rules = Vec::from_iter(rules.flat_map(|rule| expand_rule(rule).unwrap_or_default()));
+    let rules: Vec<_> = rules.flat_map(|rule| expand_rule(rule).unwrap_or_default()).collect();
     let has_exceptions = !(spec.bypass.is_empty() && spec.bypass_pods.is_empty())
         || rules.iter().any(|rule| rule.action == Action::Deny);
     if !is_enforcing || has_exceptions {

@@ -78,7 +78,8 @@ pub fn describe_outdated_members<'a>(
             version.is_ok_and(|version| version < needed.version)
         })
         .map(|reported| format!("`{}` ({})", reported.name, reported.version));
-    let (feature, outdated) = (needed.feature, join_truncated(outdated)?);
+    let feature = needed.feature;
+    let outdated = join_truncated(outdated)?;
     let Version(major, minor, patch) = needed.version;
     Some(format!(
         "`{feature}` needs members of version {major}.{minor}.{patch}: {outdated}; restart them"

@@ -85,8 +85,8 @@ impl<'a> NamespaceAdmissions<'a> {
         if !runs_member(pod) || is_finished(pod) {
             return PodAdmissions::default();
         }
-        let (mut accepted, injected) =
-            (self.group_members(pod), injected_member_names(&pod.metadata));
+        let mut accepted = self.group_members(pod);
+        let injected = injected_member_names(&pod.metadata);
         // A pod that lost both its annotations and its labels may be in any of these groups.
         let is_unidentified = accepted.is_empty() && injected.is_empty();
         let joined = resolve_memberships(pod, &accepted, self.catalog).members;
@@ -100,7 +100,9 @@ impl<'a> NamespaceAdmissions<'a> {
             has_adopted(admission, pod)
                 || (is_in_time && (is_unidentified || injected.contains(&admission.group_member)))
         };
-        let withdrawn = (self.recorded.iter())
+        let withdrawn = self
+            .recorded
+            .iter()
             .filter(|(group, it)| covers(it) && !accepted.iter().any(|it| refers_to(it, group)))
             .map(|(group, it)| (*group, *it))
             .collect();
@@ -175,10 +177,11 @@ pub fn list_records<'a>(
 ) -> Vec<Admission> {
     match recorded {
         Some(all) => {
-            Vec::from_iter(all.iter().filter(|entry| entry.namespace == namespace).cloned())
+            all.iter().filter(|entry| entry.namespace == namespace).cloned().collect::<Vec<_>>()
         }
         // An older operator had the pods of all these GroupMembers on the roster.
-        None => (members.filter(|member| refers_to(member, group)))
+        None => members
+            .filter(|member| refers_to(member, group))
             .map(|member| new_admission(namespace, group_member_name(member)))
             .collect(),
     }

@@ -105,14 +105,15 @@ impl<'a> ResourceIndex<'a> {
     }
 
     pub(crate) fn has_rules(&self, group: &GetVpnGroup) -> bool {
-        (self.associations.iter()).any(|association| {
+        self.associations.iter().any(|association| {
             GroupKey::from_association(association) == GroupKey::from_group(group)
         })
     }
 
     /// Returns whether the group has a rule with `between: Members`.
     pub(crate) fn has_member_rule(&self, group: &GetVpnGroup) -> bool {
-        (self.associations.iter())
+        self.associations
+            .iter()
             .filter(|it| GroupKey::from_association(it) == GroupKey::from_group(group))
             .flat_map(|it| &it.spec.rules)
             .any(|rule| rule.between.is_some())
@@ -417,10 +418,8 @@ fn skip_or_reject_unsupported_pod(
             "not a member: this is a static pod; its traffic is not encrypted (GroupMember {})",
             member_names(members).join(", ")
         );
-        let (notice, patch) = (
-            build_injection_failure(InjectionFailureReason::MirrorPod, message, members),
-            Vec::new(),
-        );
+        let notice = build_injection_failure(InjectionFailureReason::MirrorPod, message, members);
+        let patch = Vec::new();
         return Some(InjectionDecision::Skip { notice, patch });
     }
     if bool_field_equals(pod, "/spec/hostNetwork", true) {

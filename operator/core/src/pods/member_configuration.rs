@@ -78,7 +78,8 @@ pub struct Membership<'a> {
     /// Addresses of the key servers' registration Service.
     pub service_addresses: Vec<IpAddr>,
     /// Addresses of all member pods of `group`. May include this pod's addresses.
-    pub receivers: Vec<IpAddr>,
+    /// `None` if the member takes them from the roster.
+    pub receivers: Option<Vec<IpAddr>>,
     /// The links of `group` that the member takes part in.
     pub links: Vec<&'a LinkStatus>,
 }
@@ -201,8 +202,8 @@ pub fn build_joined_host_config(
         key_servers: key_servers_by_preference(host, primary, membership)?,
         ..MemberEnvironment::default()
     };
-    let (spec, transit) =
-        (&membership.member.spec, expand_all_presets(&membership.member, &environment));
+    let spec = &membership.member.spec;
+    let transit = expand_all_presets(&membership.member, &environment);
     let mut group = build_pod_group_config(host, primary, membership, transit.clone())?;
     // On the NAT traversal port, keepalives hold the path for rekeys open.
     for server in &mut group.key_servers {
@@ -305,11 +306,17 @@ fn build_pod_group_config(
         key_server_identities: vec![key_server_identity(group_name(membership.host), namespace)],
         authentication,
         plaintext_flows: presets,
-        peer_addresses: Some(multicast_receivers(pod, &membership.receivers)),
+        peer_addresses: Some(multicast_receivers(
+            pod,
+            membership.receivers.as_deref().unwrap_or_default(),
+        )),
         rekey_sources: Some(rekey_sources),
     };
     let member = &membership.member.spec;
-    Ok(build_group_config(membership.group, member, local)?)
+    let mut config = build_group_config(membership.group, member, local)?;
+    config.replicates_to_roster =
+        config.multicast_receivers.is_some() && membership.receivers.is_none();
+    Ok(config)
 }
 
 /// Returns the other members' addresses, sorted and deduplicated. The pod sends each of them a

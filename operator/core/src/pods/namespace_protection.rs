@@ -100,9 +100,10 @@ impl GroupName {
 
 /// Returns whether `member` already claims pods that `protect` would make members of `group`.
 pub fn conflicts_with_protect(member: &GroupMember, group: &GroupName) -> bool {
-    match pod_selection::group_member_name(member) == DEFAULT_GROUP_MEMBER_NAME {
-        true => GroupKey::from_member(member).to_string() != group.to_string(),
-        false => member.spec.pod_selector.is_some(),
+    if pod_selection::group_member_name(member) == DEFAULT_GROUP_MEMBER_NAME {
+        GroupKey::from_member(member).to_string() != group.to_string()
+    } else {
+        member.spec.pod_selector.is_some()
     }
 }
 
@@ -115,7 +116,8 @@ impl NamespaceProtection {
         members: impl IntoIterator<Item = &'a GroupMember>,
     ) -> Vec<String> {
         let name = namespace.name.as_deref().unwrap_or_default();
-        let (group, mut problems) = (&self.group, Vec::new());
+        let group = &self.group;
+        let mut problems = Vec::new();
         let has_sidecars = self.placement == MemberPlacement::Sidecar;
         if name == self.operator_namespace || name.starts_with("kube-") {
             problems.push(format!(
@@ -140,9 +142,10 @@ impl NamespaceProtection {
             if self.managed_namespaces().is_none()
                 && !group_sharing::allows_namespace(existing, name, labels::get_all(namespace))
             {
-                let remedy = match gitops::is_exported(&existing.metadata) {
-                    true => "commit and apply what `protect --dry-run` prints for it",
-                    false => "ask its owner to add it to `spec.allowedNamespaces`",
+                let remedy = if gitops::is_exported(&existing.metadata) {
+                    "commit and apply what `protect --dry-run` prints for it"
+                } else {
+                    "ask its owner to add it to `spec.allowedNamespaces`"
                 };
                 problems.push(format!(
                     "GetVpnGroup `{group}` does not allow namespace `{name}`; {remedy}"
@@ -194,7 +197,8 @@ impl NamespaceProtection {
     /// Builds a merge patch that adds `namespaces` to the existing group's `allowedNamespaces`.
     /// Returns `None` if no patch is needed.
     pub fn build_allow_namespaces_patch(&self, namespaces: &BTreeSet<String>) -> Option<Value> {
-        let (group, listed) = (self.existing.as_ref()?, self.managed_namespaces()?);
+        let group = self.existing.as_ref()?;
+        let listed = self.managed_namespaces()?;
         let names = &listed | namespaces;
         let allowed = match group.spec.allowed_namespaces {
             None => self.allowed_namespaces(&names),
@@ -216,9 +220,10 @@ impl NamespaceProtection {
         namespace_uid: &str,
     ) -> [Value; 2] {
         let GroupName { namespace, name } = &self.group;
-        let key_servers = match has_default_storage_class {
-            true => json!({}),
-            false => json!({ "storage": { "type": StorageType::EmptyDir } }),
+        let key_servers = if has_default_storage_class {
+            json!({})
+        } else {
+            json!({ "storage": { "type": StorageType::EmptyDir } })
         };
         let group = json!({
             "groupID": fingerprint::hash_u64(&(namespace_uid, name)) >> 33,
@@ -248,7 +253,7 @@ impl NamespaceProtection {
     /// Builds the manifest of a GroupMember that selects all pods in a namespace.
     pub fn build_group_member_manifest(&self, namespace: &str) -> Value {
         // The network may allow more than the NetworkPolicies do, so members leave them to it.
-        let announces = (self.existing.iter()).any(|group| group.spec.flow_announcements.is_some());
+        let announces = self.existing.iter().any(|group| group.spec.flow_announcements.is_some());
         let spec = json!({
             "groupRef": { "name": self.group.name, "namespace": self.group.namespace },
             "podSelector": {},
@@ -302,7 +307,7 @@ pub fn build_disallow_namespace_patch(group: &GetVpnGroup, namespace: &str) -> O
     // A later namespace with the same name must not inherit the exceptions either.
     let without = |list: &[String]| {
         let is_other = |entry: &&String| entry.split('/').next() != Some(namespace);
-        let rest = Vec::from_iter(list.iter().filter(is_other));
+        let rest: Vec<_> = list.iter().filter(is_other).collect();
         (rest.len() < list.len()).then(|| json!(rest))
     };
     if let Some(rest) = without(&group.spec.ignore_plugin_policies_in) {

@@ -1,51 +1,52 @@
-//! Resolves NetworkPolicies to addresses and ports, so that members can enforce the policies on the
-//! packets inside ESP.
+//! Turns NetworkPolicies into rules that members can enforce on the packets inside ESP.
 //!
 //! A policy selects local pods and their peers. Encrypted traffic has two kinds of peer:
 //!
 //! * Member pods. They run in namespaces that share a group with the local pod.
 //! * Hosts behind a gateway. Only an `ipBlock` can select them.
 
+mod peers;
 pub(crate) mod transport;
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
+use std::sync::Arc;
 
-use crds::feed::FlowDirection;
+use crds::feed::{FlowDirection, PeerListId};
 use crds::member_config::Ports;
 use crds::member_config::network_policies::{Allowed, AllowedPorts, NetworkPolicies};
-use crds::pair_keys::Owner;
 use ipnet::IpNet;
 use k8s_openapi::api::networking::v1::{
-    NetworkPolicy, NetworkPolicyEgressRule, NetworkPolicyIngressRule, NetworkPolicyPeer,
-    NetworkPolicyPort, NetworkPolicySpec,
+    NetworkPolicy, NetworkPolicyPeer, NetworkPolicyPort, NetworkPolicySpec,
 };
-use k8s_openapi::apimachinery::pkg::apis::meta::v1::LabelSelector;
 use k8s_openapi::apimachinery::pkg::util::intstr::IntOrString;
 use kube::core::{Selector, SelectorExt};
 
-use crate::objects::fingerprint;
 use crate::objects::list_utils::sorted_unique;
 use crate::pods::services::parse_protocol;
 use crate::workload::Identity;
+use peers::{aggregate_prefixes, compile, find_named_port, to_allowed_ports};
 
 pub use crate::objects::labels::Labels;
+pub use peers::{PeerSelector, to_address_rules};
 pub use transport::{
     OperatorPods, VpnTrafficPolicyOptions, build_vpn_traffic_policy, filters_encrypted_flows,
+    is_getvpn_policy,
 };
 
 /// Maximum number of combinations of a peer and a port in the policies that select one pod.
 pub const MAX_RULE_COMBINATIONS: usize = 20_000;
-/// Maximum number of combinations of a network and a port that those policies resolve to.
+/// Maximum number of entries in the peer lists of one namespace. For a member that gets no lists,
+/// it limits the combinations of a network and a port.
 pub const MAX_RESOLVED_COMBINATIONS: usize = 250_000;
 
 /// What an `ipBlock` matches, which differs between network plugins.
-#[derive(Clone, Copy, Debug, Default)]
-pub enum IpBlocks<'a> {
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub enum IpBlocks {
     #[default]
     AllAddresses,
-    /// No pod, as on Cilium. The value holds the addresses of all members.
-    ExceptMembers(&'a [IpAddr]),
+    /// No member pod, as on Cilium.
+    ExceptMembers,
     /// No pod, in groups that encrypt only between pods.
     Nothing,
 }
@@ -56,92 +57,237 @@ pub enum IpBlocks<'a> {
 )]
 pub struct PoliciesTooLarge;
 
-/// A pod with the data needed to evaluate NetworkPolicies.
-#[derive(Clone, Copy, Debug)]
-pub struct NetworkPolicyPodInfo<'a> {
-    pub pod: &'a Identity,
-    /// The labels of the pod's namespace.
-    pub namespace: &'a Labels,
+/// The rules of one pod, and the selectors of the lists that they name.
+#[derive(Debug, Default)]
+pub struct PodPolicies {
+    pub rules: NetworkPolicies,
+    pub selectors: BTreeMap<PeerListId, PeerSelector>,
 }
 
-/// Computes a pod's allowed ingress and egress from the NetworkPolicies in the pod's namespace.
-/// `local` is the pod to evaluate, and `members` lists its possible peers.
-pub fn compute_allowed_traffic<'a>(
-    local: NetworkPolicyPodInfo<'_>,
-    policies: impl IntoIterator<Item = &'a NetworkPolicy>,
-    members: &[NetworkPolicyPodInfo<'_>],
-    ip_blocks: IpBlocks<'_>,
-) -> Result<NetworkPolicies, PoliciesTooLarge> {
-    let mut allowed = NetworkPolicies::default();
-    let resolver = NetworkPolicyResolver { local, members, ip_blocks };
-    let mut budget = Budget::default();
-    for policy in policies {
-        let Some(spec) = &policy.spec else { continue };
-        // The generated policies are for the network. Their rules must not open anything inside ESP.
-        let applies = !transport::is_getvpn_policy(policy);
-        if isolates(policy, local.pod, FlowDirection::Inbound) {
-            let side = allowed.ingress.get_or_insert_default();
-            for rule in spec.ingress.iter().flatten().filter(|_| applies) {
-                budget.add_rule(side, &rule.from, &rule.ports, || {
-                    resolver.resolve_ingress_rule(rule)
-                })?;
+impl PodPolicies {
+    /// Builds the rules for `pod` from the NetworkPolicies of its namespace.
+    pub fn new<'a>(
+        pod: &Identity,
+        policies: impl IntoIterator<Item = &'a NetworkPolicy>,
+        ip_blocks: IpBlocks,
+    ) -> Result<Self, PoliciesTooLarge> {
+        let mut result = Self::default();
+        let mut combinations = 0;
+        for policy in policies {
+            for direction in [FlowDirection::Inbound, FlowDirection::Outbound] {
+                if !isolates(policy, pod, direction) {
+                    continue;
+                }
+                let side = match direction {
+                    FlowDirection::Inbound => result.rules.ingress.get_or_insert_default(),
+                    FlowDirection::Outbound => result.rules.egress.get_or_insert_default(),
+                };
+                for rule in list_rules(policy, direction) {
+                    combinations += rule.peers.len().max(1) * rule.ports.len().max(1);
+                    if combinations > MAX_RULE_COMBINATIONS {
+                        return Err(PoliciesTooLarge);
+                    }
+                    let ports = rule.resolve_ports(pod);
+                    for selector in rule.selectors(&pod.namespace) {
+                        let has_named_ports = selector.has_named_ports();
+                        let ports = if has_named_ports { Some(Vec::new()) } else { ports.clone() };
+                        let Some(ports) = ports else { continue };
+                        let peer_list = Some(selector.id);
+                        side.push(Allowed {
+                            peer_list,
+                            has_named_ports,
+                            ports,
+                            ..Allowed::default()
+                        });
+                        result.selectors.insert(selector.id, selector);
+                    }
+                    if let Some(ports) = ports {
+                        let networks = rule.list_networks(ip_blocks).into_iter();
+                        side.extend(networks.map(|rule| Allowed { ports: ports.clone(), ..rule }));
+                    }
+                }
             }
         }
-        if isolates(policy, local.pod, FlowDirection::Outbound) {
-            let side = allowed.egress.get_or_insert_default();
-            for rule in spec.egress.iter().flatten().filter(|_| applies) {
-                budget
-                    .add_rule(side, &rule.to, &rule.ports, || resolver.resolve_egress_rule(rule))?;
-            }
-        }
+        sort_rules(&mut result.rules);
+        Ok(result)
     }
-    let sides = [&mut allowed.ingress, &mut allowed.egress];
-    for side in sides.into_iter().flatten() {
-        // Sort and deduplicate, so that the same policies always produce the same configuration.
+
+    /// Replaces the names of lists by addresses. `resolve` returns [`to_address_rules`] of a list.
+    pub fn with_addresses(
+        mut self,
+        resolve: impl Fn(&PeerSelector) -> Arc<[Allowed]>,
+        list_members: impl Fn() -> Vec<IpAddr>,
+    ) -> Result<NetworkPolicies, PoliciesTooLarge> {
+        let members = std::cell::LazyCell::new(list_members);
+        let mut combinations = 0;
+        for side in [&mut self.rules.ingress, &mut self.rules.egress].into_iter().flatten() {
+            for mut rule in std::mem::take(side) {
+                let first = side.len();
+                if let Some(selector) = rule.peer_list.and_then(|id| self.selectors.get(&id)) {
+                    for mut resolved in resolve(selector).iter().cloned() {
+                        resolved.ports.extend(rule.ports.iter().cloned());
+                        side.push(resolved);
+                    }
+                } else {
+                    if std::mem::take(&mut rule.except_members) {
+                        let members = members.iter().copied().map(IpNet::from);
+                        let inside = members.filter(|member| {
+                            rule.networks.iter().any(|network| network.contains(member))
+                        });
+                        rule.except = aggregate_prefixes(rule.except.iter().copied().chain(inside));
+                    }
+                    side.push(rule);
+                }
+                for rule in side.iter().skip(first) {
+                    combinations +=
+                        (rule.networks.len() + rule.except.len()) * rule.ports.len().max(1);
+                }
+                if combinations > MAX_RESOLVED_COMBINATIONS {
+                    return Err(PoliciesTooLarge);
+                }
+            }
+        }
+        sort_rules(&mut self.rules);
+        Ok(self.rules)
+    }
+}
+
+/// Makes the same policies always give the same configuration.
+fn sort_rules(policies: &mut NetworkPolicies) {
+    for side in [&mut policies.ingress, &mut policies.egress].into_iter().flatten() {
         side.sort_unstable();
         side.dedup();
     }
-    Ok(allowed)
 }
 
-/// The size of one pod's rules so far.
-#[derive(Default)]
-struct Budget {
-    written: usize,
-    resolved: usize,
+/// The peer lists that the policies of one namespace need.
+#[derive(Debug, Default)]
+pub struct NamespacePolicies {
+    pub selectors: BTreeMap<PeerListId, Arc<PeerSelector>>,
+    /// The pods that each policy selects, and its lists.
+    policies: Vec<(Selector, Vec<PeerListId>)>,
 }
 
-impl Budget {
-    fn add_rule(
-        &mut self,
-        side: &mut Vec<Allowed>,
-        peers: &Option<Vec<NetworkPolicyPeer>>,
-        ports: &Option<Vec<NetworkPolicyPort>>,
-        resolve: impl FnOnce() -> Vec<Allowed>,
-    ) -> Result<(), PoliciesTooLarge> {
-        self.written +=
-            peers.iter().flatten().count().max(1) * ports.iter().flatten().count().max(1);
-        if self.written > MAX_RULE_COMBINATIONS {
-            return Err(PoliciesTooLarge);
+impl NamespacePolicies {
+    pub fn new<'a>(namespace: &str, policies: impl IntoIterator<Item = &'a NetworkPolicy>) -> Self {
+        let mut result = Self::default();
+        for policy in policies {
+            let mut lists = Vec::new();
+            for direction in [FlowDirection::Inbound, FlowDirection::Outbound] {
+                let rules = list_rules(policy, direction).into_iter();
+                for selector in rules.flat_map(|rule| rule.selectors(namespace)) {
+                    lists.push(selector.id);
+                    result.selectors.insert(selector.id, Arc::new(selector));
+                }
+            }
+            let pods = policy.spec.as_ref().and_then(|spec| compile(spec.pod_selector.as_ref()));
+            result.policies.extend(pods.filter(|_| !lists.is_empty()).map(|pods| (pods, lists)));
         }
-        for allowed in resolve() {
-            self.resolved +=
-                (allowed.networks.len() + allowed.except.len()) * allowed.ports.len().max(1);
-            side.push(allowed);
-        }
-        (self.resolved <= MAX_RESOLVED_COMBINATIONS).then_some(()).ok_or(PoliciesTooLarge)
+        result
     }
+
+    /// Returns the lists that a pod with `labels` may read.
+    pub fn lists_for(&self, labels: &Labels) -> BTreeSet<PeerListId> {
+        let selecting = self.policies.iter().filter(|(pods, _)| pods.matches(labels));
+        selecting.flat_map(|(_, lists)| lists).copied().collect()
+    }
+}
+
+/// An ingress or egress rule, as it is written.
+struct PolicyRule<'a> {
+    direction: FlowDirection,
+    peers: &'a [NetworkPolicyPeer],
+    ports: &'a [NetworkPolicyPort],
+}
+
+/// Returns the rules of `policy` that allow encrypted connections in `direction`.
+fn list_rules(policy: &NetworkPolicy, direction: FlowDirection) -> Vec<PolicyRule<'_>> {
+    // The generated policies are for the network. Their rules must not open anything inside ESP.
+    let Some(spec) = policy.spec.as_ref().filter(|_| !transport::is_getvpn_policy(policy)) else {
+        return Vec::new();
+    };
+    let rules: Vec<_> = match direction {
+        _ if !restricts(spec, direction) => Vec::new(),
+        FlowDirection::Inbound => {
+            spec.ingress.iter().flatten().map(|rule| (&rule.from, &rule.ports)).collect()
+        }
+        FlowDirection::Outbound => {
+            spec.egress.iter().flatten().map(|rule| (&rule.to, &rule.ports)).collect()
+        }
+    };
+    let rules = rules.into_iter().map(|(peers, ports)| PolicyRule {
+        direction,
+        peers: peers.as_deref().unwrap_or_default(),
+        ports: ports.as_deref().unwrap_or_default(),
+    });
+    rules.collect()
+}
+
+impl PolicyRule<'_> {
+    /// Returns a selector for the ports that are the same for all peers, and one for the others.
+    fn selectors(&self, namespace: &str) -> Vec<PeerSelector> {
+        let mut named = self.ports.to_vec();
+        named.retain(|port| {
+            self.direction == FlowDirection::Outbound
+                && matches!(port.port, Some(IntOrString::String(_)))
+        });
+        let mut selectors = Vec::new();
+        if named.is_empty() || named.len() < self.ports.len() {
+            selectors.extend(PeerSelector::new(namespace, self.peers, Vec::new()));
+        }
+        if !named.is_empty() {
+            selectors.extend(PeerSelector::new(namespace, self.peers, named));
+        }
+        selectors
+    }
+
+    /// Returns a rule without ports for each `ipBlock`, or one for any peer.
+    fn list_networks(&self, ip_blocks: IpBlocks) -> Vec<Allowed> {
+        if self.peers.is_empty() {
+            return vec![Allowed::default()];
+        }
+        let blocks = self.peers.iter().filter_map(|peer| {
+            let block = peer.ip_block.as_ref().filter(|_| ip_blocks != IpBlocks::Nothing)?;
+            let except = block.except.iter().flatten().filter_map(|text| text.parse().ok());
+            Some(Allowed {
+                networks: vec![block.cidr.parse::<IpNet>().ok()?.trunc()],
+                except: aggregate_prefixes(except),
+                except_members: ip_blocks == IpBlocks::ExceptMembers,
+                ..Allowed::default()
+            })
+        });
+        blocks.collect()
+    }
+
+    /// Returns the ports that are the same for all peers of `pod`, or `None` if the rule lists only
+    /// others. A named port is the destination's.
+    fn resolve_ports(&self, pod: &Identity) -> Option<Vec<AllowedPorts>> {
+        let destination = (self.direction == FlowDirection::Inbound).then_some(pod);
+        let found =
+            sorted_unique(self.ports.iter().filter_map(|port| resolve_port(port, destination)));
+        (self.ports.is_empty() || !found.is_empty()).then_some(found)
+    }
+}
+
+fn resolve_port(port: &NetworkPolicyPort, pod: Option<&Identity>) -> Option<AllowedPorts> {
+    let protocol = parse_protocol(Some(port.protocol.as_deref().unwrap_or("TCP")))?;
+    let number = |number: i32| u16::try_from(number).ok();
+    let ports = match &port.port {
+        None => None,
+        Some(IntOrString::Int(first)) => {
+            let last = port.end_port.unwrap_or(*first);
+            Some(Ports(number(*first)?..=number(last)?))
+        }
+        Some(IntOrString::String(_)) => return find_named_port(port, pod?).map(to_allowed_ports),
+    };
+    Some(AllowedPorts { protocol, ports })
 }
 
 /// Returns whether `policy` restricts the connections of `pod` in `direction`.
 pub(crate) fn isolates(policy: &NetworkPolicy, pod: &Identity, direction: FlowDirection) -> bool {
     policy.spec.as_ref().is_some_and(|spec| {
-        let (ingress, egress) = policy_types(spec);
-        let restricts = match direction {
-            FlowDirection::Inbound => ingress,
-            FlowDirection::Outbound => egress,
-        };
-        restricts && selector_matches(spec.pod_selector.as_ref(), &pod.labels)
+        restricts(spec, direction)
+            && compile(spec.pod_selector.as_ref()).is_some_and(|pods| pods.matches(&pod.labels))
     })
 }
 
@@ -156,227 +302,14 @@ fn peers_of(spec: &NetworkPolicySpec) -> impl Iterator<Item = &NetworkPolicyPeer
     sources.chain(destinations).flatten()
 }
 
-/// Returns whether a change to the pods in `namespace` can affect what `policy` allows for `pod`.
-pub fn depends_on_namespace(
-    pod: &Identity,
-    policy: &NetworkPolicy,
-    namespace: &str,
-    namespace_labels: &Labels,
-) -> bool {
-    let applies = |it: &&NetworkPolicySpec| selector_matches(it.pod_selector.as_ref(), &pod.labels);
-    let Some(spec) = policy.spec.as_ref().filter(applies) else {
-        return false;
-    };
-    if transport::is_getvpn_policy(policy) {
-        return false;
+fn restricts(spec: &NetworkPolicySpec, direction: FlowDirection) -> bool {
+    let types = spec.policy_types.as_deref().unwrap_or_default();
+    let has_type = |policy_type: &str| types.iter().any(|listed| listed == policy_type);
+    match direction {
+        FlowDirection::Inbound => types.is_empty() || has_type("Ingress"),
+        FlowDirection::Outbound if types.is_empty() => {
+            spec.egress.iter().flatten().next().is_some()
+        }
+        FlowDirection::Outbound => has_type("Egress"),
     }
-    peers_of(spec).any(|peer| selects_namespace(pod, peer, namespace, namespace_labels))
-        || spec.egress.iter().flatten().any(|rule| {
-            rule.to.as_ref().is_none_or(Vec::is_empty)
-                && rule.ports.iter().flatten().any(is_named_port)
-        })
-}
-
-/// Returns whether `peer` can match pods in a namespace. `name` and `labels` describe that
-/// namespace. Without a `namespaceSelector`, a peer matches only the local pod's namespace.
-fn selects_namespace(
-    local: &Identity,
-    peer: &NetworkPolicyPeer,
-    name: &str,
-    labels: &Labels,
-) -> bool {
-    peer.ip_block.is_none()
-        && match &peer.namespace_selector {
-            Some(selector) => selector_matches(Some(selector), labels),
-            None => name == local.namespace,
-        }
-}
-
-fn is_named_port(port: &NetworkPolicyPort) -> bool {
-    matches!(port.port, Some(IntOrString::String(_)))
-}
-
-/// Returns `(restricts_ingress, restricts_egress)` for a NetworkPolicy.
-fn policy_types(spec: &NetworkPolicySpec) -> (bool, bool) {
-    match &spec.policy_types {
-        Some(types) if !types.is_empty() => {
-            let has_type = |policy_type: &str| types.iter().any(|it| it == policy_type);
-            (has_type("Ingress"), has_type("Egress"))
-        }
-        _ => (true, spec.egress.as_ref().is_some_and(|rules| !rules.is_empty())),
-    }
-}
-
-/// Returns whether `selector` matches `object_labels`. An absent or empty selector matches
-/// everything.
-fn selector_matches(selector: Option<&LabelSelector>, object_labels: &Labels) -> bool {
-    let Some(selector) = selector else {
-        return true;
-    };
-    // Treat the selector as matching nothing if `matchExpressions` has an unknown operator.
-    Selector::try_from(selector.clone()).is_ok_and(|selector| selector.matches(object_labels))
-}
-
-/// The inputs for resolving NetworkPolicy rules: the selected pod and its possible peers.
-struct NetworkPolicyResolver<'a> {
-    local: NetworkPolicyPodInfo<'a>,
-    members: &'a [NetworkPolicyPodInfo<'a>],
-    ip_blocks: IpBlocks<'a>,
-}
-
-impl NetworkPolicyResolver<'_> {
-    fn resolve_ingress_rule(&self, rule: &NetworkPolicyIngressRule) -> Vec<Allowed> {
-        let rule_ports = rule.ports.as_deref().unwrap_or_default();
-        // Look up named ports in the local pod, which is the destination of ingress traffic.
-        let Some(ports) = resolve_ports(rule_ports, Some(self.local.pod)) else {
-            return Vec::new();
-        };
-        let peers = rule.from.as_deref().unwrap_or_default();
-        self.resolve_peers(peers)
-            .into_iter()
-            .map(|peer_networks| peer_networks.with_ports(&ports))
-            .collect()
-    }
-
-    fn resolve_egress_rule(&self, rule: &NetworkPolicyEgressRule) -> Vec<Allowed> {
-        let rule_ports = rule.ports.as_deref().unwrap_or_default();
-        let peers = rule.to.as_deref().unwrap_or_default();
-        let mut found = Vec::new();
-        if let Some(ports) = resolve_ports(rule_ports, None) {
-            found.extend(
-                self.resolve_peers(peers)
-                    .into_iter()
-                    .map(|peer_networks| peer_networks.with_ports(&ports)),
-            );
-        }
-        // Resolve named ports separately for each peer pod, because the port number can differ
-        // between pods.
-        let mut named = rule_ports.to_vec();
-        named.retain(is_named_port);
-        if named.is_empty() {
-            return found;
-        }
-        let mut by_ports: BTreeMap<Vec<AllowedPorts>, Vec<_>> = BTreeMap::new();
-        for member in self.selected_members(peers) {
-            if let Some(ports) = resolve_ports(&named, Some(member.pod)) {
-                by_ports.entry(ports).or_default().push(member);
-            }
-        }
-        found.extend(
-            by_ports.into_iter().filter_map(|(ports, pods)| {
-                Some(PeerNetworks::from_pods(&pods)?.with_ports(&ports))
-            }),
-        );
-        found
-    }
-
-    /// Resolves a rule's `peers` to networks. An empty list matches any address.
-    fn resolve_peers(&self, peers: &[NetworkPolicyPeer]) -> Vec<PeerNetworks> {
-        if peers.is_empty() {
-            return vec![PeerNetworks::default()];
-        }
-        let blocks = peers.iter().filter_map(|peer| {
-            let block = peer.ip_block.as_ref()?;
-            let network = block.cidr.parse::<IpNet>().ok()?.trunc();
-            let except = block.except.iter().flatten().filter_map(|it| it.parse().ok());
-            let members = match self.ip_blocks {
-                IpBlocks::AllAddresses => &[],
-                IpBlocks::ExceptMembers(addresses) => addresses,
-                IpBlocks::Nothing => return None,
-            };
-            let members = members.iter().filter(|it| network.contains(*it));
-            Some(PeerNetworks {
-                networks: vec![network],
-                except: aggregate_prefixes(except.chain(members.map(|it| IpNet::from(*it)))),
-                owners: BTreeMap::new(),
-            })
-        });
-        let selected = PeerNetworks::from_pods(&self.selected_members(peers));
-        blocks.chain(selected).collect()
-    }
-
-    /// Returns the member pods that match a NetworkPolicy rule's peer list. An empty list matches
-    /// all member pods.
-    fn selected_members(&self, peers: &[NetworkPolicyPeer]) -> Vec<&NetworkPolicyPodInfo<'_>> {
-        let selects_pod = |peer: &NetworkPolicyPeer, member: &NetworkPolicyPodInfo<'_>| {
-            selects_namespace(self.local.pod, peer, &member.pod.namespace, member.namespace)
-                && selector_matches(peer.pod_selector.as_ref(), &member.pod.labels)
-        };
-        let members = self.members.iter();
-        let selected = members
-            .filter(|member| peers.is_empty() || peers.iter().any(|it| selects_pod(it, member)));
-        selected.collect()
-    }
-}
-
-/// The remote addresses of a rule. An empty `networks` matches any address.
-#[derive(Clone, Debug, Default)]
-struct PeerNetworks {
-    networks: Vec<IpNet>,
-    except: Vec<IpNet>,
-    owners: BTreeMap<IpAddr, Vec<Owner>>,
-}
-
-impl PeerNetworks {
-    /// Returns `None` if no pod has an address.
-    fn from_pods(pods: &[&NetworkPolicyPodInfo<'_>]) -> Option<Self> {
-        let mut owners = BTreeMap::<_, Vec<_>>::new();
-        for NetworkPolicyPodInfo { pod, .. } in pods {
-            for address in &pod.addresses {
-                owners.entry(*address).or_default().push(fingerprint::owner(&pod.uid));
-            }
-        }
-        let networks = aggregate_prefixes(owners.keys().copied().map(IpNet::from));
-        (!networks.is_empty()).then_some(Self { networks, except: Vec::new(), owners })
-    }
-
-    fn with_ports(self, ports: &[AllowedPorts]) -> Allowed {
-        Allowed {
-            networks: self.networks,
-            except: self.except,
-            owners: self.owners,
-            ports: ports.to_vec(),
-        }
-    }
-}
-
-fn aggregate_prefixes(networks: impl Iterator<Item = IpNet>) -> Vec<IpNet> {
-    let mut networks = IpNet::aggregate(&networks.collect());
-    networks.sort_unstable();
-    networks
-}
-
-/// Resolves a rule's ports against `pod`. Without a pod, named ports are skipped. Returns `None` if
-/// the rule lists ports but none resolves.
-fn resolve_ports(
-    rule_ports: &[NetworkPolicyPort],
-    pod: Option<&Identity>,
-) -> Option<Vec<AllowedPorts>> {
-    if rule_ports.is_empty() {
-        return Some(Vec::new());
-    }
-    let found = sorted_unique(rule_ports.iter().filter_map(|port| resolve_port(port, pod)));
-    (!found.is_empty()).then_some(found)
-}
-
-fn resolve_port(port: &NetworkPolicyPort, pod: Option<&Identity>) -> Option<AllowedPorts> {
-    let protocol_name = port.protocol.as_deref().unwrap_or("TCP");
-    let protocol = parse_protocol(Some(protocol_name))?;
-    let number = |number: i32| u16::try_from(number).ok();
-    let ports = match &port.port {
-        None => None,
-        Some(IntOrString::Int(first)) => {
-            let last = port.end_port.unwrap_or(*first);
-            Some(Ports(number(*first)?..=number(last)?))
-        }
-        Some(IntOrString::String(name)) => {
-            let port = pod?.ports.iter().find(|port| {
-                port.name.as_ref() == Some(name)
-                    && port.protocol.as_deref().unwrap_or("TCP") == protocol_name
-            })?;
-            let port = number(port.container_port)?;
-            Some(Ports(port..=port))
-        }
-    };
-    Some(AllowedPorts { protocol, ports })
 }

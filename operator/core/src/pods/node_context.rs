@@ -100,7 +100,7 @@ pub fn node_source_addresses(node: &Node, is_pod: &dyn Fn(IpAddr) -> bool) -> Ve
     // to the node's tunnel interface.
     let has_flannel = labels::annotation(&node.metadata, FLANNEL_BACKEND_ANNOTATION).is_some();
     let tunnels = pod_networks(node).filter(|_| has_flannel).map(|it| it.network());
-    kubelet_probe_source_addresses(node, &Vec::from_iter(tunnels), is_pod)
+    kubelet_probe_source_addresses(node, &tunnels.collect::<Vec<_>>(), is_pod)
 }
 
 /// Returns the first host address of each of the node's pod CIDRs. Depending on the CNI plugin,

@@ -223,7 +223,10 @@ fn parse_service(
         ),
         targets_members,
         addresses,
-        external_addresses: (spec.external_ips.iter().flatten())
+        external_addresses: spec
+            .external_ips
+            .iter()
+            .flatten()
             .filter_map(|address| address.parse().ok())
             .collect(),
         affinity_seconds,
@@ -268,7 +271,8 @@ pub fn cluster_ips_of_service(service: &Service) -> Vec<IpAddr> {
 fn parse_service_port(port: &Port, slices: &[&EndpointSlice]) -> Option<DnatCandidatePort> {
     let protocol = parse_protocol(port.protocol.as_deref())?;
     let name = port.name.as_deref().unwrap_or_default();
-    let (mut endpoints, mut unready) = (Vec::new(), Vec::new());
+    let mut endpoints = Vec::new();
+    let mut unready = Vec::new();
     for slice in slices {
         let target = slice.ports.iter().flatten().find(|target| {
             target.name.as_deref().unwrap_or_default() == name
@@ -387,7 +391,8 @@ fn select_endpoints(
     port: &DnatCandidatePort,
     location: &PodLocation,
 ) -> Vec<Endpoint> {
-    let (local, zone) = (candidate.is_node_local, location.zone.as_deref());
+    let local = candidate.is_node_local;
+    let zone = location.zone.as_deref();
     let selected = port.backends.endpoints_for(local, &location.node, zone).into_iter();
     selected
         .map(|endpoint| Endpoint {

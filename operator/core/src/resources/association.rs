@@ -144,8 +144,8 @@ mod tests {
             ),
             ..SecurityAssociationStatus::default()
         };
-        let (valid, rejected) =
-            (status_with(true, "Accepted"), status_with(false, "OrderConflict"));
+        let valid = status_with(true, "Accepted");
+        let rejected = status_with(false, "OrderConflict");
         for before in [None, Some(&valid), Some(&status_with(false, "Shadowed"))] {
             let event =
                 build_rejection_event(before, &rejected).expect("a new rejection emits an event");

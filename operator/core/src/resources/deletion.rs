@@ -101,7 +101,9 @@ pub fn plan_namespace_record<'a>(
     neighbours: impl IntoIterator<Item = &'a GroupMember>,
 ) -> Option<NamespaceRecord> {
     if member.metadata.deletion_timestamp.is_none() {
-        let is_new = (member.status.as_ref())
+        let is_new = member
+            .status
+            .as_ref()
             .is_none_or(|status| status.observed_generation == NEVER_OBSERVED);
         return (is_new && member.spec.pod_selector.is_some()).then_some(NamespaceRecord::Joins);
     }
@@ -117,9 +119,10 @@ pub fn admits_pods(member: &GroupMember) -> bool {
 
 /// Returns `spec.direction`, unless the pods leave.
 pub fn desired_direction(member: &GroupMember) -> MemberDirection {
-    match member.leaving() >= Some(LeavingPhase::StoppingEncryption) {
-        true => MemberDirection::InboundOnly,
-        false => member.spec.direction,
+    if member.leaving() >= Some(LeavingPhase::StoppingEncryption) {
+        MemberDirection::InboundOnly
+    } else {
+        member.spec.direction
     }
 }
 
@@ -150,10 +153,10 @@ impl StrictPeers {
         for server in staying.into_iter().filter(|server| {
             server.spec.outsiders == Outsiders::Deny
                 && !should_leave(server)
-                && (leaving.iter()).all(|own| own.namespace() != server.namespace())
+                && leaving.iter().all(|own| own.namespace() != server.namespace())
         }) {
             let group = GroupKey::from_member(server);
-            for client in (leaving.iter()).filter(|own| GroupKey::from_member(own) == group) {
+            for client in leaving.iter().filter(|own| GroupKey::from_member(own) == group) {
                 found.namespaces.extend(server.namespace());
                 // Read both ends, because each restarts its count at a migration step.
                 let outbound = list_connections(client, FlowDirection::Outbound, server);

@@ -10,7 +10,7 @@ pub fn current_step(group: &GetVpnGroup) -> Option<AnnouncementStep> {
 /// Returns whether a GroupMember's pods enforce NetworkPolicies. If announcements are to replace
 /// that, they continue until those are in effect.
 pub(crate) fn enforces_network_policies(member: &GroupMember, group: Option<&GetVpnGroup>) -> bool {
-    let current = (member.status.as_ref()).and_then(|status| status.network_policies);
+    let current = member.status.as_ref().and_then(|status| status.network_policies);
     let awaits_announcements = group.is_some_and(|group| {
         // A revert changes both resources, and the operator may see the group's change first.
         let is_under_way = current_step(group).is_some();

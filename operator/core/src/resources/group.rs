@@ -69,7 +69,8 @@ pub fn validate_with_associations<'a>(
     }
     if spec.key_servers_from.is_some() && spec.authorization.mode == AuthorizationMode::Disabled {
         let message = "may not be 'Disabled' when `keyServersFrom` is set; specify which members may join this group";
-        let (field, reason) = ("spec.authorization.mode", RejectionReason::AuthorizationRequired);
+        let field = "spec.authorization.mode";
+        let reason = RejectionReason::AuthorizationRequired;
         return Err(vec![group.reject(field, reason, message)]);
     }
     let mut candidates: Vec<&SecurityAssociation> = associations
@@ -212,7 +213,8 @@ fn check_tek_lifetime(
     group: &GetVpnGroup,
     association: &SecurityAssociation,
 ) -> Result<(), Rejection> {
-    let (traffic, rekey) = (&group.spec.traffic, &group.spec.rekey);
+    let traffic = &group.spec.traffic;
+    let rekey = &group.spec.rekey;
     let lifetime = association.spec.lifetime_seconds.unwrap_or(traffic.lifetime_seconds);
     let delays =
         traffic.activation_delay_seconds.saturating_add(traffic.deactivation_delay_seconds);

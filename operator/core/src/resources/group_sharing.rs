@@ -183,7 +183,8 @@ pub(crate) fn check_cross_namespace_ref<'a>(
     member: &GroupMember,
     group: Option<&'a GetVpnGroup>,
 ) -> Result<&'a GetVpnGroup, Rejection> {
-    let (key, own) = (GroupKey::from_member(member), namespace_or_default(&member.metadata));
+    let key = GroupKey::from_member(member);
+    let own = namespace_or_default(&member.metadata);
     let Some(group) = group else {
         let message = format!(
             "GetVpnGroup `{key}` does not exist or does not allow namespace `{own}`; ask its owner to add the namespace to `spec.allowedNamespaces`"

@@ -1,6 +1,5 @@
 //! Gateways and VMs on the roster: GroupMembers with `spec.host` (ADR 24).
 
-mod status;
 mod validation;
 
 use std::net::IpAddr;
@@ -10,7 +9,6 @@ use crds::host::{HostName, single_address};
 use crds::v1alpha1::{Cidr, GroupMember, HostStatus};
 use ipnet::IpNet;
 
-pub use status::{HostObservation, REASON_HOST_NOT_JOINED, REASON_HOST_UNREACHABLE};
 pub(crate) use validation::check_spec;
 pub use validation::{check_overlaps, check_support, describe_pods_outside_networks};
 
@@ -39,7 +37,8 @@ pub fn current_name(member: &GroupMember) -> Option<HostName> {
 
 /// Returns the hosts that must be evicted, because the GroupMember is deleted or has a new token.
 pub fn retired_names(member: &GroupMember) -> Vec<HostName> {
-    let (finalizers, current) = (member.metadata.finalizers.iter().flatten(), current_name(member));
+    let finalizers = member.metadata.finalizers.iter().flatten();
+    let current = current_name(member);
     let names = finalizers
         .filter_map(|it| Some(name_with_token(member, it.strip_prefix(FINALIZER_PREFIX)?)));
     names.filter(|it| Some(it) != current.as_ref()).collect()

@@ -103,7 +103,8 @@ impl Spec for GroupMemberSpec {
 
 fn describe<S: Spec>(spec: &S, fields: &[&str], place: &str) -> Option<String> {
     let defaults: S = serde_json::from_value(S::minimal()).expect("all required fields are set");
-    let (spec, defaults) = (json!(spec), json!(defaults));
+    let spec = json!(spec);
+    let defaults = json!(defaults);
     let changed = fields.iter().filter(|field| {
         let [value, default] =
             [&spec, &defaults].map(|root| field.split('.').fold(root, |it, name| &it[name]));

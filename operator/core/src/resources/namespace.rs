@@ -234,8 +234,8 @@ fn require_authorization_on_shared_key_servers(
                 "may not be 'Disabled' while `{}` uses the same key servers; specify which members may join this group",
                 name_or_empty(&guest.metadata)
             );
-            let (field, reason) =
-                ("spec.authorization.mode", RejectionReason::AuthorizationRequired);
+            let field = "spec.authorization.mode";
+            let reason = RejectionReason::AuthorizationRequired;
             Err(vec![group.reject(field, reason, message)])
         }
         _ => Ok(()),
@@ -251,7 +251,8 @@ fn reject_duplicate_group_ids(validation: &mut [GroupValidation<'_>]) {
         let Some(host) = validation.host else {
             continue;
         };
-        let (group, group_id) = (validation.group, validation.group.spec.group_id);
+        let group = validation.group;
+        let group_id = validation.group.spec.group_id;
         let owner = *owners.entry((host, group_id)).or_insert(group);
         if !std::ptr::eq(owner, group) {
             let owner = name_or_empty(&owner.metadata);

@@ -66,7 +66,7 @@ pub fn next_encrypted_namespaces(
     let completed = completed.flat_map(|it| &it.metadata.namespace);
     // Whoever owns the group's own namespace can edit the group.
     let all = kept.chain(completed).filter(|it| group.metadata.namespace.as_ref() != Some(it));
-    let all = BTreeSet::from_iter(all).into_iter();
+    let all = all.collect::<BTreeSet<_>>().into_iter();
     all.take(MAX_ENCRYPTED_NAMESPACES).cloned().collect()
 }
 

@@ -252,7 +252,8 @@ mod tests {
         };
         let labels = [("app", "a-0"), ("part-of", "shop")];
         let labels = labels.map(|(label, value)| (label.to_owned(), value.to_owned()));
-        let (labels, annotations) = (BTreeMap::from(labels), BTreeMap::new());
+        let labels = BTreeMap::from(labels);
+        let annotations = BTreeMap::new();
         let pod = PodLabels { labels: &labels, annotations: &annotations };
         for count in [1, 10, 1_000] {
             let members: Vec<GroupMember> = (0..count).map(member).collect();

@@ -161,7 +161,7 @@ pub fn with_previous_keying(desired: &GroupPolicy, active: &GroupPolicy) -> Grou
     for association in &mut policy.security_associations {
         if association.encryption == EspEncryption::Aes256GcmPairs {
             let previous =
-                (active.security_associations.iter()).find(|old| old.name == association.name);
+                active.security_associations.iter().find(|old| old.name == association.name);
             association.encryption =
                 previous.map_or(EspEncryption::Aes256Gcm, |old| old.encryption);
         }
@@ -256,7 +256,8 @@ fn build_sa_policy(
     validated: &ValidatedGroup<'_>,
     association: &SecurityAssociation,
 ) -> Result<SecurityAssociationPolicy, BuildError> {
-    let (spec, traffic) = (&association.spec, &validated.group.spec.traffic);
+    let spec = &association.spec;
+    let traffic = &validated.group.spec.traffic;
     let name = require_object_name(&association.metadata)?;
     let mut rules = Vec::new();
     for rule in &spec.rules {

@@ -59,14 +59,8 @@ fn build_forward_and_reverse_rules(
     if rule.mirror == Mirror::Disabled || !is_asymmetric || multicast {
         return Ok(vec![forward]);
     }
-    let reverse = Rule {
-        name: format!("{}{REVERSE_RULE_NAME_SUFFIX}", forward.name),
-        source: forward.destination,
-        destination: forward.source,
-        source_ports: forward.destination_ports.clone(),
-        destination_ports: forward.source_ports.clone(),
-        ..forward.clone()
-    };
+    let name = format!("{}{REVERSE_RULE_NAME_SUFFIX}", forward.name);
+    let reverse = Rule { name, ..reverse_rule(&forward) };
     Ok(vec![forward, reverse])
 }
 
@@ -80,6 +74,17 @@ pub fn multicast_destination(rule: &TrafficRule) -> Option<IpNet> {
 /// the unicast traffic of its source.
 pub fn is_multicast(rule: &Rule) -> bool {
     rule.destination.network().is_multicast()
+}
+
+/// Returns the rule that matches the return traffic of `rule`.
+pub fn reverse_rule(rule: &Rule) -> Rule {
+    Rule {
+        source: rule.destination,
+        destination: rule.source,
+        source_ports: rule.destination_ports.clone(),
+        destination_ports: rule.source_ports.clone(),
+        ..rule.clone()
+    }
 }
 
 /// Returns whether every packet that matches `inner` also matches `outer`.

@@ -7,7 +7,7 @@ use ipnet::{IpNet, Ipv4Net, Ipv6Net};
 
 use crate::objects::list_utils::join;
 use crate::resources::flow::format_port_ranges;
-use crate::resources::rule_expansion::{is_multicast, rule_covers};
+use crate::resources::rule_expansion::{is_multicast, reverse_rule, rule_covers};
 
 /// Non-public IPv4 networks: special-purpose ranges (RFC 6890) and multicast.
 const NON_PUBLIC_IPV4_PREFIXES: [([u8; 4], u8); 12] = [
@@ -101,13 +101,7 @@ fn is_private(network: &IpNet) -> bool {
 /// Warns if no permit rule matches the return traffic of `rule`. Skips multicast rules, because a
 /// multicast address is never a source.
 fn build_missing_reverse_rule_warning(rule: &Rule, permits: &[Rule]) -> Option<String> {
-    let reverse = Rule {
-        source: rule.destination,
-        destination: rule.source,
-        source_ports: rule.destination_ports.clone(),
-        destination_ports: rule.source_ports.clone(),
-        ..rule.clone()
-    };
+    let reverse = reverse_rule(rule);
     let multicast = is_multicast(rule);
     let is_covered = permits.iter().any(|other| rule_covers(other, &reverse));
     (!multicast && !is_covered).then(|| {

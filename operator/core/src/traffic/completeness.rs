@@ -16,8 +16,17 @@ const LAST_COUNTS_DELAY_SECONDS: i64 = 30;
 #[derive(Clone, Copy, Debug)]
 pub struct Contact {
     pub time: i64,
+    /// The time of the first message that this replica has got since the member last stopped.
+    pub first_time: i64,
     pub sends_last: bool,
     pub is_last: bool,
+}
+
+impl Contact {
+    /// Returns whether the member has been gone for longer than a restart takes.
+    pub(super) fn has_stopped(&self, now: i64) -> bool {
+        self.is_last && now - self.time > LAST_COUNTS_DELAY_SECONDS
+    }
 }
 
 /// A pod or host that has a member.
@@ -40,6 +49,8 @@ struct Member {
     ended: Option<i64>,
     /// Whether it has run its containers, and was expected to send last counts.
     owes_last: bool,
+    /// The time of last counts that the pod has outlived, as when it left the group and came back.
+    outlived: Option<i64>,
     state: State,
 }
 
@@ -86,6 +97,7 @@ impl Completeness {
                     first_seen: now,
                     ended: None,
                     owes_last: false,
+                    outlived: None,
                     state: State::Starting,
                 });
                 member.owes_last |= counter.sends_last
@@ -104,7 +116,8 @@ impl Completeness {
 
     /// Returns whether counts from this member would change the summary.
     pub(super) fn awaits(&self, uid: &str) -> bool {
-        (self.0.get(uid))
+        self.0
+            .get(uid)
             .is_some_and(|member| matches!(member.state, State::Starting | State::Missing))
     }
 }
@@ -115,12 +128,16 @@ fn is_live(pod: &Workload) -> bool {
 
 impl Member {
     fn update(&mut self, pod: Option<&Workload>, contact: Option<&Contact>, since: i64, now: i64) {
-        self.ended = match pod.is_some_and(is_live) {
-            true => None,
-            false => self.ended.or(Some(now)),
-        };
+        self.ended = if pod.is_some_and(is_live) { None } else { self.ended.or(Some(now)) };
         let is_ending = self.ended.is_some() || pod.is_some_and(|pod| pod.is_terminating);
-        let has_sent_last = self.state == State::Done || contact.is_some_and(|last| last.is_last);
+        let is_outlived = |last: &&Contact| {
+            last.has_stopped(now) || (last.is_last && last.time < self.first_seen)
+        };
+        if !is_ending && let Some(old) = contact.filter(is_outlived) {
+            self.outlived = Some(old.time);
+        }
+        let has_sent_last = self.state == State::Done
+            || contact.is_some_and(|last| last.is_last && self.outlived != Some(last.time));
         let last = contact.map_or(self.first_seen, |last| last.time);
         let must_send_last = contact.map_or(self.owes_last, |last| last.sends_last);
         let counted_until = contact.map_or(last - MAX_DATING_ERROR_SECONDS, |_| last);
@@ -152,7 +169,7 @@ impl Summary {
             }
             State::Missing => {
                 self.silent.push(member.name.clone());
-                (self.missing).push((member.name.clone(), member.ended.unwrap_or(now)));
+                self.missing.push((member.name.clone(), member.ended.unwrap_or(now)));
             }
             State::Done => {}
         }

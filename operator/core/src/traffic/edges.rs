@@ -7,7 +7,9 @@ use std::collections::BTreeMap;
 use crds::feed::{FlowDirection, Verdict};
 use crds::v1alpha1::{Edge, PeerKind};
 
-pub use naming::{Owner, build_edge, bypass_label, deny_rule_label, is_preset_label, preset_label};
+pub use naming::{
+    Owner, build_edge, bypass_label, deny_rule_label, is_preset_label, name_workload, preset_label,
+};
 
 const SLOT_SECONDS: i64 = 600;
 const SLOTS: usize = 6;
@@ -83,7 +85,8 @@ impl Ledger {
         if edge.treatment.is_unexplained() {
             self.last_unexplained = self.last_unexplained.max(Some(seen));
         }
-        let (bytes, verdict) = (std::mem::take(&mut edge.bytes), edge.treatment.verdict());
+        let bytes = std::mem::take(&mut edge.bytes);
+        let verdict = edge.treatment.verdict();
         let edges = self.edges.entry(verdict).or_default();
         let is_same_pair = |other: &&Edge| pair(other) == pair(&edge);
         if !edges.contains_key(&edge)

@@ -36,7 +36,8 @@ pub enum PolicyMatch<'a> {
         association: &'a str,
         rule: &'a Rule,
     },
-    /// No rule matches the packet, but a permit rule matches the reverse direction.
+    /// No rule matches the packet, but a permit rule matches the reverse direction. Members then
+    /// drop it, so that no half of a protected connection is readable.
     MissingMirror {
         /// Name of the SecurityAssociation that contains the rule.
         association: &'a str,
@@ -59,7 +60,7 @@ impl fmt::Display for PolicyMatch<'_> {
             }
             Self::MissingMirror { association, rule } => write!(
                 formatter,
-                "no rule matches, so the packet is sent unencrypted; rule `{}` of `{association}` \
+                "no rule matches, and the member drops the packet; rule `{}` of `{association}` \
                  encrypts only the reverse direction: a rule from {} to {} is missing",
                 rule.name, rule.destination, rule.source
             ),

@@ -19,8 +19,11 @@ pub fn build_status<'a>(
     previous: Option<&ExposureStatus>,
     now: &Time,
 ) -> Option<ExposureStatus> {
-    let (mut last_seen, mut observed_since) = (BTreeMap::new(), BTreeMap::new());
-    let (mut overflow_time, mut omitted, mut unobserved_pods) = (None, 0_usize, 0);
+    let mut last_seen = BTreeMap::new();
+    let mut observed_since = BTreeMap::new();
+    let mut overflow_time = None;
+    let mut omitted = 0_usize;
+    let mut unobserved_pods = 0;
     for (pod, report) in pods {
         let Some((report, age)) = report else {
             unobserved_pods += 1;

@@ -61,6 +61,10 @@ impl Findings {
         insert(list, finding)
     }
 
+    pub(super) fn is_empty(&self) -> bool {
+        self.left_out.is_empty() && self.plaintext.is_empty() && self.overflows.is_empty()
+    }
+
     /// Records the selected pods that run without a member now. The period starts when there is none
     /// for the first time, because pods that ran before their GroupMember need time to join.
     pub(super) fn add_left_out(&mut self, pods: &[&str], now: i64) {
@@ -75,12 +79,12 @@ impl Findings {
 
     /// `missing` has the name of each member whose counts are missing, and when it last ran.
     pub(super) fn build_evidence(&self, missing: Vec<(String, i64)>, until: i64) -> Evidence {
-        let missing = (missing.into_iter()).map(|(name, time)| Finding::new(name, to_time(time)));
+        let missing = missing.into_iter().map(|(name, time)| Finding::new(name, to_time(time)));
         let mut evidence = Evidence::new(to_time(self.since), to_time(until));
         evidence.left_out.clone_from(&self.left_out);
         evidence.plaintext.clone_from(&self.plaintext);
         evidence.missing =
-            (missing.chain(self.overflows.iter().cloned())).take(Evidence::MAX_LIST_LEN).collect();
+            missing.chain(self.overflows.iter().cloned()).take(Evidence::MAX_LIST_LEN).collect();
         evidence
     }
 }
@@ -93,7 +97,7 @@ fn insert(list: &mut Vec<Finding>, new: Finding) -> bool {
     };
     let oldest = (0..list.len()).min_by_key(|index| &list[*index].last_time);
     let is_full = list.len() >= Evidence::MAX_LIST_LEN;
-    let Some(index) = (list.iter().position(is_same)).or(oldest.filter(|_| is_full)) else {
+    let Some(index) = list.iter().position(is_same).or(oldest.filter(|_| is_full)) else {
         list.push(new);
         return true;
     };

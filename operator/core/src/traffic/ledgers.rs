@@ -1,11 +1,14 @@
 //! Keeps the ledger of each GroupMember, and decides when its period starts (ADR 25). All times are
 //! Unix seconds.
 
-use std::collections::{BTreeSet, HashMap};
+use std::collections::{BTreeMap, BTreeSet, HashMap};
+use std::net::IpAddr;
 use std::sync::Arc;
 
 use crds::feed::{TrafficCounts, Treatment};
-use crds::v1alpha1::{Edge, Evidence, GroupMember, MigrationStep, TrafficStatus, VersionCount};
+use crds::v1alpha1::{
+    Edge, Evidence, GroupMember, MigrationStep, Relation, TrafficStatus, VersionCount,
+};
 
 use super::completeness::{Completeness, Contact, Counter};
 use super::edges::{Ledger, PERIOD_SECONDS, earliest_start};
@@ -17,6 +20,12 @@ use crate::workload::Identity;
 const MAX_SILENT_NAMES: usize = 64;
 /// Time for which the counts of a member are accepted after it was last seen.
 const SENDER_TIMEOUT_SECONDS: i64 = 300;
+/// Time within which members find a new leader.
+const RECONNECT_SECONDS: i64 = 30;
+/// Time after which a stalled watch has timed out and caught up.
+const MAX_WATCH_LAG_SECONDS: i64 = 300;
+/// Maximum number of peers outside the scope that a GroupMember checks again.
+const MAX_BORDER_FLOWS: usize = 256;
 
 /// The ledgers by UID of their GroupMember.
 #[derive(Default)]
@@ -42,6 +51,18 @@ struct Entry {
     /// Whether `findings` has those of the stored status, which the index does not keep.
     is_restored: bool,
     last_used: i64,
+    /// Before this time, a selected pod may have sent traffic that nothing counted.
+    uncounted_until: i64,
+    /// The last flow with each peer outside the scope.
+    border: BTreeMap<IpAddr, BorderFlow>,
+}
+
+/// Plaintext with an address that belonged to no known pod in scope.
+#[derive(Clone)]
+pub struct BorderFlow {
+    pub peer: IpAddr,
+    pub edge: Edge,
+    pub seen: i64,
 }
 
 /// The running pods that match a GroupMember, or its host.
@@ -49,9 +70,13 @@ struct Entry {
 pub struct Scope<'a> {
     pub members: Vec<Counter<'a>>,
     pub left_out: Vec<&'a str>,
+    /// The pods that may run, although their unready node has not reported an address.
+    pub unreported: Vec<&'a str>,
     pub host_network: Vec<&'a str>,
     pub opted_out: Vec<&'a str>,
     pub versions: Vec<VersionCount>,
+    /// When a member last failed open. It counts nothing until it has a policy.
+    pub last_exposure: Option<i64>,
 }
 
 /// The time in which a GroupMember's pods last sent plaintext to other members by design.
@@ -80,10 +105,10 @@ impl Ledgers {
         now: i64,
     ) {
         let entry = self.update(member, now);
-        let edges = (entry.ledger.edges()).filter(|edge| edge.treatment.is_unexplained());
+        let edges = entry.ledger.edges().filter(|edge| edge.treatment.is_unexplained());
         let edges = list_namespaces(edges.map(|edge| (&edge.peer, Some(edge.treatment))));
         let findings = entry.findings.plaintext().iter();
-        let last_finding = (findings.clone().map(|found| found.last_time.0.as_second())).max();
+        let last_finding = findings.clone().map(|found| found.last_time.0.as_second()).max();
         let findings = list_namespaces(findings.map(|found| (&found.peer, found.treatment)));
         let [last_edge, last_finding] =
             [(edges, entry.ledger.last_unexplained()), (findings, last_finding)].map(
@@ -123,9 +148,16 @@ impl Ledgers {
         edges: &[(Edge, i64)],
         now: i64,
     ) -> bool {
-        let contact = Contact { time: now, sends_last: counts.sends_last, is_last: counts.is_last };
+        let known = self.contacts.get(&sender.uid).filter(|known| !known.has_stopped(now));
+        let first_time = known.map_or(now, |known| known.first_time);
+        let contact = Contact {
+            time: now,
+            first_time,
+            sends_last: counts.sends_last,
+            is_last: counts.is_last,
+        };
         self.contacts.insert(sender.uid.clone(), contact);
-        (self.senders).insert(sender.uid.clone(), (sender.clone(), now));
+        self.senders.insert(sender.uid.clone(), (sender.clone(), now));
         let mut has_changed = false;
         for (index, member) in members.iter().enumerate() {
             let entry = self.update(member, now);
@@ -136,6 +168,39 @@ impl Ledgers {
             }
         }
         has_changed
+    }
+
+    /// Keeps `flows` for [`Self::recheck_border`].
+    pub fn add_border_flows(&mut self, member: &GroupMember, flows: &[BorderFlow], now: i64) {
+        let border = &mut self.update(member, now).border;
+        for flow in flows {
+            let is_kept = match border.get(&flow.peer) {
+                Some(known) => known.seen < flow.seen,
+                None => border.len() < MAX_BORDER_FLOWS,
+            };
+            if is_kept {
+                border.insert(flow.peer, flow.clone());
+            }
+        }
+    }
+
+    /// Finds the plaintext with pods that were in scope before the index showed it. `name_if_in_scope`
+    /// returns `NAMESPACE/WORKLOAD`.
+    pub fn recheck_border(
+        &mut self,
+        member: &GroupMember,
+        name_if_in_scope: impl Fn(&BorderFlow) -> Option<String>,
+        now: i64,
+    ) {
+        let Entry { border, findings, .. } = self.update(member, now);
+        border.retain(|_, flow| {
+            let Some(peer) = name_if_in_scope(flow) else {
+                return flow.seen > now - MAX_WATCH_LAG_SECONDS;
+            };
+            let edge = Edge { peer, relation: Some(Relation::InScope), ..flow.edge.clone() };
+            findings.add(&edge, flow.seen);
+            false
+        });
     }
 
     /// Returns the previous status if it is recent and only bytes and times differ, to spare the
@@ -149,9 +214,10 @@ impl Ledgers {
         for pod in scope.members.iter().map(|counter| counter.workload) {
             match self.senders.get_mut(&pod.uid) {
                 Some((_, seen)) => *seen = now,
-                None => _ = (self.senders).insert(pod.uid.clone(), (pod.identity.clone(), now)),
+                None => _ = self.senders.insert(pod.uid.clone(), (pod.identity.clone(), now)),
             }
         }
+        let last_join = self.find_last_join(&scope.members);
         let contacts = std::mem::take(&mut self.contacts);
         let entry = self.update(member, now);
         if !std::mem::replace(&mut entry.is_restored, true) {
@@ -160,15 +226,25 @@ impl Ledgers {
                 None => entry.findings.forget_before(entry.ledger.since()),
             }
         }
-        (entry.findings).add_left_out(&scope.left_out, now);
+        // Pods that ran without a member went unnoticed while the GroupMember was not accepted.
+        if stored_status(member).is_none() || !scope.unreported.is_empty() {
+            entry.uncounted_until = now;
+        }
+        entry.uncounted_until =
+            entry.uncounted_until.max(last_join).max(scope.last_exposure.unwrap_or_default());
+        if entry.findings.is_empty() {
+            entry.findings.forget_before(entry.uncounted_until);
+        }
+        entry.findings.add_left_out(&scope.left_out, now);
         let since = entry.ledger.since().max(entry.findings.since());
-        let mut summary = (entry.completeness).update(&scope.members, &contacts, since, now);
+        let mut summary = entry.completeness.update(&scope.members, &contacts, since, now);
+        summary.missing.extend(scope.unreported.iter().map(|name| ((*name).to_owned(), now)));
 
         let list = |names: &[&str]| {
             let first = names.iter().take(Evidence::MAX_LIST_LEN);
-            Vec::from_iter(first.map(|name| (*name).to_owned()))
+            first.map(|name| (*name).to_owned()).collect::<Vec<_>>()
         };
-        let mut evidence = (entry.findings).build_evidence(summary.missing, summary.until);
+        let mut evidence = entry.findings.build_evidence(summary.missing, summary.until);
         evidence.host_network = list(&scope.host_network);
         evidence.opted_out = list(&scope.opted_out);
         evidence.versions = scope.versions;
@@ -188,14 +264,24 @@ impl Ledgers {
             now - previous.update_time.0.as_second() < TIMESTAMP_REFRESH_INTERVAL_SECONDS
                 && shape(previous) == shape(&status)
         };
-        (stored_status(member).filter(is_current).cloned()).unwrap_or(status)
+        stored_status(member).filter(is_current).cloned().unwrap_or(status)
+    }
+
+    /// Returns when the last pod that ran before its member began to count. After a change of the
+    /// leader, the members that have counted all along report at once.
+    fn find_last_join(&self, members: &[Counter<'_>]) -> i64 {
+        let adopted = members.iter().filter(|counter| counter.workload.member.is_adopted);
+        let contacts = adopted.filter_map(|counter| self.contacts.get(&counter.workload.uid));
+        let first_times = contacts.map(|contact| contact.first_time);
+        let late = first_times.filter(|time| *time > self.leading_since + RECONNECT_SECONDS);
+        late.max().unwrap_or_default()
     }
 
     /// Forgets the members and GroupMembers that are gone.
     pub fn prune(&mut self, now: i64) {
-        (self.contacts).retain(|_, contact| contact.time > now - PERIOD_SECONDS);
-        (self.senders).retain(|_, (_, seen)| *seen > now - SENDER_TIMEOUT_SECONDS);
-        (self.entries).retain(|_, entry| entry.last_used > now - PERIOD_SECONDS);
+        self.contacts.retain(|_, contact| contact.time > now - PERIOD_SECONDS);
+        self.senders.retain(|_, (_, seen)| *seen > now - SENDER_TIMEOUT_SECONDS);
+        self.entries.retain(|_, entry| entry.last_used > now - PERIOD_SECONDS);
     }
 
     /// Returns when the migrations of `member` and of the `namespaces` finished. Returns `None` if
@@ -265,10 +351,10 @@ fn shape(status: &TrafficStatus) -> impl PartialEq {
         let since = (&evidence.since_time).max(&status.since_time);
         let versions = evidence.versions.iter();
         (
-            (since.clone(), evidence.until_time >= *since),
+            (since.clone(), evidence.until_time > *since),
             [&evidence.left_out, &evidence.plaintext, &evidence.missing].map(Vec::len),
             [&evidence.host_network, &evidence.opted_out].map(Vec::len),
-            Vec::from_iter(versions.map(|count| count.version.clone())),
+            versions.map(|count| count.version.clone()).collect::<Vec<_>>(),
         )
     });
     let counts = (status.silent > 0, status.edges.len());

@@ -6,21 +6,27 @@ use std::collections::BTreeSet;
 use crds::feed::Treatment;
 use crds::text::to_single_line;
 use crds::v1alpha1::{
-    Edge, Evidence, Finding, GroupMember, MigrationStep, Preset, Relation, TrafficStatus,
+    Edge, Evidence, Finding, GroupMember, MigrationStep, Preset, Problem, Relation, TrafficStatus,
 };
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::{Condition, Time};
 use kube::ResourceExt;
 use serde::Serialize;
 
 use super::edges::preset_label;
+use crate::member_status::{CONDITION_REGISTERED, REASON_NO_SIDECAR};
 use crate::objects::conditions::find_condition;
 use crate::objects::list_utils::counted;
-use crate::resources::group_member::status::{CONDITION_REGISTERED, REASON_NO_SIDECAR};
+use crate::resources::deletion::admits_pods;
+
+/// The reason of the one problem that makes the verdict no.
+pub const REASON_PROTECTION_LOST: &str = "ProtectionLost";
 
 /// The operator rewrites a status every minute or two, so an older one has been abandoned.
-const MAX_STATUS_AGE_SECONDS: i64 = 180;
+pub(crate) const MAX_STATUS_AGE_SECONDS: i64 = 180;
 /// The counts in a current status are at most this old.
 const MAX_EVIDENCE_AGE_SECONDS: i64 = 2 * MAX_STATUS_AGE_SECONDS;
+/// Time within which every member has reported, and the status shows it.
+const FIRST_PERIOD_TIMEOUT_SECONDS: i64 = 90;
 
 /// Ordered so that the worst answer is the greatest.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize)]
@@ -83,11 +89,16 @@ pub fn judge<'a>(members: impl IntoIterator<Item = &'a GroupMember>, now: i64) -
         let namespace = member.namespace().unwrap_or_default();
         let traffic = current_status(member, now);
         let reasons = find_reasons(member, traffic, now).into_iter();
-        (judgement.reasons).extend(reasons.map(|(answer, message)| Reason {
+        judgement.reasons.extend(reasons.map(|(answer, message)| Reason {
             answer,
             group_member: format!("{namespace}/{}", member.name_any()),
             message: to_single_line(&message),
         }));
+        if !admits_pods(member) {
+            let name = member.name_any();
+            let text = format!("pods of GroupMember {namespace}/{name}, which has left the group");
+            judgement.exclusions.insert(to_single_line(&text));
+        }
         if let Some(traffic) = traffic {
             has_counts |= traffic.reporting > 0 || !traffic.edges.is_empty();
             judgement.add_traffic(&namespace, traffic);
@@ -104,12 +115,25 @@ pub fn judge<'a>(members: impl IntoIterator<Item = &'a GroupMember>, now: i64) -
     if judgement.until_time < judgement.since_time {
         (judgement.since_time, judgement.until_time) = (None, None);
     }
-    (judgement.reasons).sort_by_key(|reason| std::cmp::Reverse(reason.answer));
-    judgement.answer = (judgement.reasons.first()).map_or(Answer::Yes, |worst| worst.answer);
+    judgement.reasons.sort_by_key(|reason| std::cmp::Reverse(reason.answer));
+    judgement.answer = judgement.reasons.first().map_or(Answer::Yes, |worst| worst.answer);
     judgement
 }
 
 impl Judgement {
+    /// Makes the answer no for each of `problems` that is a namespace without its protection. No
+    /// GroupMember is left to say so.
+    pub fn add_lost_namespaces<'a>(&mut self, problems: impl IntoIterator<Item = &'a Problem>) {
+        for problem in problems {
+            if problem.reason == REASON_PROTECTION_LOST {
+                self.answer = Answer::No;
+                let message = to_single_line(&problem.message);
+                let reason = Reason { answer: Answer::No, group_member: String::new(), message };
+                self.reasons.insert(0, reason);
+            }
+        }
+    }
+
     fn add_traffic(&mut self, namespace: &str, traffic: &TrafficStatus) {
         self.reporting_members += traffic.reporting.unsigned_abs() as usize;
         self.exclusions.extend(traffic.edges.iter().filter_map(describe_exclusion));
@@ -207,7 +231,7 @@ fn find_reasons(
     let plaintext = evidence.plaintext.iter();
     reasons.extend(plaintext.map(|finding| (Answer::No, describe_plaintext(finding))));
     let (silent, overflows): (Vec<_>, Vec<_>) =
-        (evidence.missing.iter()).partition(|finding| finding.treatment.is_none());
+        evidence.missing.iter().partition(|finding| finding.treatment.is_none());
     if !silent.is_empty() {
         let names = silent.iter().map(|finding| finding.name.as_str());
         // The list may have been cut.
@@ -219,7 +243,7 @@ fn find_reasons(
         (Answer::Unknown, text)
     }));
     let until = &evidence.until_time;
-    if until < (&evidence.since_time).max(&traffic.since_time) {
+    if evidence_has_just_begun(traffic, evidence) {
         let text = "its period has just begun; try again in half a minute";
         reasons.push((Answer::Unknown, text.to_owned()));
     } else if now - until.0.as_second() > MAX_EVIDENCE_AGE_SECONDS {
@@ -228,9 +252,24 @@ fn find_reasons(
     reasons
 }
 
+fn evidence_has_just_begun(traffic: &TrafficStatus, evidence: &Evidence) -> bool {
+    evidence.until_time <= *(&evidence.since_time).max(&traffic.since_time)
+}
+
+/// Returns whether the period of `member` is still empty, and its first counts are not overdue.
+pub fn awaits_first_period(member: &GroupMember, now: i64) -> bool {
+    let Some(traffic) = current_status(member, now) else {
+        return false;
+    };
+    traffic.evidence.as_ref().is_some_and(|evidence| {
+        let since = (&evidence.since_time).max(&traffic.since_time).0.as_second();
+        evidence_has_just_begun(traffic, evidence) && now - since < FIRST_PERIOD_TIMEOUT_SECONDS
+    })
+}
+
 /// Says that `count` members did not report. `names` has the first of them.
 pub fn describe_silence<'a>(names: impl Iterator<Item = &'a str>, count: usize) -> String {
-    let names = Vec::from_iter(names);
+    let names: Vec<_> = names.collect();
     let more = if count > names.len() { ", ..." } else { "" };
     let members = counted(count, "member", "members");
     format!("{members} did not report: {}{more}", names.join(", "))
@@ -239,7 +278,7 @@ pub fn describe_silence<'a>(names: impl Iterator<Item = &'a str>, count: usize) 
 /// Joins a list of [`Evidence`], which may have been cut.
 fn join_names<'a>(names: impl Iterator<Item = &'a str>, count: usize) -> String {
     let more = (count >= Evidence::MAX_LIST_LEN).then_some("...");
-    Vec::from_iter(names.chain(more)).join(", ")
+    names.chain(more).collect::<Vec<_>>().join(", ")
 }
 
 fn describe_plaintext(finding: &Finding) -> String {
@@ -248,7 +287,7 @@ fn describe_plaintext(finding: &Finding) -> String {
         peer => peer,
     };
     let treatment = finding.treatment.unwrap_or(Treatment::Unclassified);
-    let reason = (finding.exception.as_deref()).unwrap_or(describe_treatment(treatment));
+    let reason = finding.exception.as_deref().unwrap_or(describe_treatment(treatment));
     format!(
         "{} exchanged plaintext with {peer} ({reason}), last at {}",
         finding.name, finding.last_time.0

@@ -10,6 +10,8 @@ use crds::node_member::WAIT_CONTAINER;
 use crds::pod::CONTAINER;
 use k8s_openapi::api::core::v1::{Container, ContainerStatus, Pod, PodSpec};
 
+use crate::objects::labels;
+
 /// The annotation in which `kubectl apply` stores a copy of the whole object.
 const LAST_APPLIED_ANNOTATION: &str = "kubectl.kubernetes.io/last-applied-configuration";
 
@@ -30,9 +32,10 @@ pub(super) fn trim_member_pod(pod: &mut Pod) {
     });
     if let Some(status) = &mut pod.status {
         status.ephemeral_container_statuses = None;
+        let is_agent = labels::role(&pod.metadata) == Some(crds::node_member::ROLE);
         let init = status.init_container_statuses.iter_mut();
         for container in init.chain(&mut status.container_statuses).flatten() {
-            *container = trim_container_status(std::mem::take(container));
+            *container = trim_container_status(std::mem::take(container), is_agent);
         }
     }
 }
@@ -61,9 +64,9 @@ fn trim_containers(containers: Vec<Container>) -> Vec<Container> {
     containers.into_iter().filter_map(trim).collect()
 }
 
-fn trim_container_status(status: ContainerStatus) -> ContainerStatus {
+fn trim_container_status(status: ContainerStatus, is_agent: bool) -> ContainerStatus {
     ContainerStatus {
-        last_state: status.last_state.filter(|_| status.name == CONTAINER),
+        last_state: status.last_state.filter(|_| is_agent || status.name == CONTAINER),
         name: status.name,
         ready: status.ready,
         restart_count: status.restart_count,

@@ -29,7 +29,7 @@ fn pod_config(objects: &Manifests, member_index: usize, pod: usize) -> WatchResp
         host: &objects.groups[0],
         key_servers,
         service_addresses: service_addresses.into(),
-        receivers: Vec::new(),
+        receivers: None,
         links: Vec::new(),
     };
     let name = format!("web-{pod}");
@@ -59,7 +59,8 @@ fn split_key_servers(response: &WatchResponse) -> (Value, Vec<Value>) {
 // GET VPN row 148
 #[test]
 fn key_server_order_change_reaches_every_pod_and_changes_nothing_else() {
-    let (before, after) = (objects(""), objects("  keyServerOrder: [2, 0]\n"));
+    let before = objects("");
+    let after = objects("  keyServerOrder: [2, 0]\n");
     for pod in 0..50 {
         let (rest, order) = split_key_servers(&pod_config(&before, 0, pod));
         let (same, reordered) = split_key_servers(&pod_config(&after, 0, pod));
@@ -75,7 +76,8 @@ fn key_server_order_change_reaches_every_pod_and_changes_nothing_else() {
 // GET VPN row 149
 #[test]
 fn passive_mode_affects_only_selected_pods() {
-    let (before, after) = (objects(""), objects("  direction: InboundOnly\n"));
+    let before = objects("");
+    let after = objects("  direction: InboundOnly\n");
     for pod in 0..50 {
         let direction = |objects| {
             let response = pod_config(objects, 0, pod);
@@ -83,8 +85,8 @@ fn passive_mode_affects_only_selected_pods() {
         };
         assert_eq!(direction(&before), "Inherit");
         assert_eq!(direction(&after), "InboundOnly");
-        let (others_before, others_after) =
-            (pod_config(&before, 1, pod), pod_config(&after, 1, pod));
+        let others_before = pod_config(&before, 1, pod);
+        let others_after = pod_config(&after, 1, pod);
         assert_eq!(others_before, others_after);
     }
 }
@@ -92,15 +94,7 @@ fn passive_mode_affects_only_selected_pods() {
 // GET VPN row 55
 #[test]
 fn default_priorities_descend_from_100_in_steps_of_5() {
-    let defaults = KeyServerDefaults {
-        image: "keyserver".to_owned(),
-        image_pull_policy: "IfNotPresent".to_owned(),
-        image_pull_secrets: Vec::new(),
-        platform_assigns_ids: false,
-        operator_namespace: "getvpn-system".to_owned(),
-        priority_class: None,
-        traces: None,
-    };
+    let defaults = KeyServerDefaults::default();
     let priorities = |key_servers: &str| {
         let text = group("voice", 7, "").replace("keyServers: {}", key_servers);
         let objects = load(&text);

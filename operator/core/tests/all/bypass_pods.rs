@@ -26,8 +26,9 @@ fn select(flow: Value) -> Vec<String> {
         ("web", labels(&[("app", "web")])),
     ];
     let pods = pods.iter().filter(|(_, labels)| selects_pod(&flow, labels));
-    let pods = Vec::from_iter(pods.map(|(name, _)| *name)).join(",");
-    (all.iter().filter(|(name, labels)| selects_namespace(&flow, "shop", name, labels)))
+    let pods = pods.map(|(name, _)| *name).collect::<Vec<_>>().join(",");
+    all.iter()
+        .filter(|(name, labels)| selects_namespace(&flow, "shop", name, labels))
         .map(|(name, _)| format!("{name}: {pods}"))
         .collect()
 }

@@ -4,10 +4,11 @@ use crds::v1alpha1::{GetVpnGroup, GroupMember};
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::Time;
 use k8s_openapi::jiff::Timestamp;
 use operator_core::pods::namespace_protection::cold_start::Infrastructure;
-use operator_core::traffic::enforcement;
+use operator_core::traffic::enforcement::{self, PolicyState};
 use serde_json::{Value, json};
 
 use crate::index::parse;
+use crate::support::{self, association};
 
 fn time(seconds: i64) -> Time {
     Time(Timestamp::from_second(seconds).expect("a time"))
@@ -32,13 +33,21 @@ fn member(namespace: &str, state: &str) -> GroupMember {
 
 /// Returns the two lists after `shop` and `data` have had these states, one in each second.
 fn record(states: &[[&str; 2]]) -> [Value; 2] {
-    let (mut enforced, mut interruptions) = (Vec::new(), Vec::new());
+    let mut enforced = Vec::new();
+    let mut interruptions = Vec::new();
     for (states, second) in states.iter().zip(0..) {
         let present =
-            (["shop", "data"].into_iter().zip(states)).filter(|(_, state)| !state.is_empty());
-        let members = Vec::from_iter(present.map(|(namespace, state)| member(namespace, state)));
+            ["shop", "data"].into_iter().zip(states).filter(|(_, state)| !state.is_empty());
+        let members: Vec<_> = present.map(|(namespace, state)| member(namespace, state)).collect();
         let members = Vec::from_iter(&members);
-        enforcement::update(&mut enforced, &mut interruptions, &group(), &members, &time(second));
+        enforcement::update(
+            &mut enforced,
+            &mut interruptions,
+            &group(),
+            PolicyState::default(),
+            &members,
+            &time(second),
+        );
     }
     [json!(enforced), json!(interruptions)]
 }
@@ -59,6 +68,48 @@ fn an_interruption_is_listed_and_restarts_the_enforcement() {
             interruptions,
             json!([{ "namespace": "shop", "reason": reason, "startTime": time(2), "endTime": time(4) }])
         );
+    }
+}
+
+#[test]
+fn rules_that_turn_encryption_off_are_an_interruption_until_the_key_servers_have_others() {
+    let members = "name: members, action: Permit, between: Members";
+    let deny = |network: &str, rest: &str| {
+        format!("name: open, action: Deny, source: {network}, destination: {network}{rest}")
+    };
+    let policy = |rules: &[&str]| {
+        support::policy(&[support::group("wan", 7, ""), association("a", "wan", 1, rules, "")])
+    };
+    let mut shop = member("shop", "Bidirectional");
+    shop.status.as_mut().expect("a status").pods = parse(json!({
+        "addresses": ["10.1.0.3", "10.1.0.4"], "injected": 2, "registered": 2, "outdated": 0,
+        "failClosedActive": 0, "summary": "2/2",
+    }));
+    let intact = policy(&[members]);
+    for (changed, is_interrupted) in [
+        (policy(&[&deny("0.0.0.0/0", ""), members]), true),
+        (policy(&[&deny("10.1.0.0/16", ", protocol: TCP"), members]), true),
+        (policy(&[&support::permit("elsewhere", "192.0.2.0/24")]), true),
+        (policy(&[&deny("192.0.2.0/24", ""), members]), false),
+        (policy(&[members, &deny("0.0.0.0/0", "")]), false),
+    ] {
+        let mut enforced = Vec::new();
+        let mut interruptions = Vec::new();
+        let states = [(&intact, false), (&changed, true), (&intact, true), (&intact, false)];
+        for ((desired, is_pending), second) in states.into_iter().zip(0..) {
+            let state = PolicyState { desired: Some(desired), is_pending };
+            enforcement::update(
+                &mut enforced,
+                &mut interruptions,
+                &group(),
+                state,
+                &[&shop],
+                &time(second),
+            );
+        }
+        let times: Vec<_> =
+            interruptions.into_iter().map(|entry| (entry.start_time, entry.end_time)).collect();
+        assert_eq!(times, Vec::from_iter(is_interrupted.then(|| (time(1), Some(time(3))))));
     }
 }
 

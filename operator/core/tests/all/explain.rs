@@ -63,7 +63,7 @@ fn names_matching_rule_or_missing_mirror() {
     );
     assert_eq!(
         explanation(&tcp("10.2.0.1", "10.1.0.1", (443, 50_000))),
-        "no rule matches, so the packet is sent unencrypted; rule `web` of `early` encrypts only the reverse direction: a rule from 10.2.0.0/16 to 10.1.0.0/16 is missing"
+        "no rule matches, and the member drops the packet; rule `web` of `early` encrypts only the reverse direction: a rule from 10.2.0.0/16 to 10.1.0.0/16 is missing"
     );
     assert_eq!(
         find_matching_rule(&policy, &tcp("192.0.2.1", "10.1.0.1", (1, 2))),

@@ -14,8 +14,8 @@ use operator_core::key_server::status::{
     is_signing_key_rotation_due, truncate_rekey_annotation,
 };
 use operator_core::objects::conditions::{CONDITION_READY, find_condition, time_from_millis};
-use operator_core::resources::group_member::pods::MemberPod;
 use operator_core::resources::policy::PolicySummary;
+use operator_core::workload::Workload;
 use serde_json::{Value, json};
 
 #[test]
@@ -42,14 +42,15 @@ fn truncates_long_rekey_request_to_status_limit() {
     assert_eq!(truncate_rekey_annotation(time), time);
     let at_limit = "é".repeat(256);
     assert_eq!(truncate_rekey_annotation(&at_limit), at_limit);
-    let (one, other) = (format!("{at_limit}1"), format!("{at_limit}2"));
+    let one = format!("{at_limit}1");
+    let other = format!("{at_limit}2");
     assert!(truncate_rekey_annotation(&one).chars().count() <= 256);
     assert_eq!(truncate_rekey_annotation(&one), truncate_rekey_annotation(&one));
     assert_ne!(truncate_rekey_annotation(&one), truncate_rekey_annotation(&other));
 }
 
 /// Returns minimal status inputs for a group with the `observed` key servers.
-fn status_inputs<'a>(
+pub(crate) fn status_inputs<'a>(
     group: &'a GetVpnGroup,
     observed: &'a ObservedKeyServers,
 ) -> GroupStatusInputs<'a> {
@@ -169,7 +170,7 @@ fn reports_key_server_selector_and_addresses() {
 
 /// Returns the status of a key server with `role` in a five-node cluster whose first `reached`
 /// peers are reachable.
-fn server_status(ordinal: usize, role: &str, reached: usize) -> ServerStatus {
+pub(crate) fn server_status(ordinal: usize, role: &str, reached: usize) -> ServerStatus {
     let peers: Vec<Value> = (0..5)
         .map(|peer| {
             json!({
@@ -397,18 +398,19 @@ fn not_ready_when_no_member_registers_within_grace_period() {
             "spec": { "containers": [{ "name": "main" }] },
         });
         let pod: Pod = serde_json::from_value(pod).expect("a pod");
-        MemberPod::new(&pod).expect("a member")
+        Workload::from_pod(pod)
     };
-    let (old, new) = (pod("2026-01-02T03:04:05Z"), pod("2026-01-02T03:14:05Z"));
+    let old = pod("2026-01-02T03:04:05Z");
+    let new = pod("2026-01-02T03:14:05Z");
     let now: Time = serde_json::from_value(json!("2026-01-02T03:14:15Z")).expect("a time");
-    let condition_for = |pods: &[(&MemberPod, bool)]| {
+    let condition_for = |pods: &[(&Workload, bool)]| {
         let mut status_inputs = status_inputs(&objects.groups[0], &observed);
         // Set the desired replicas to zero, so that key server readiness does not affect `Ready`.
         if let Some(host) = &mut status_inputs.host {
             host.replicas = 0;
         }
         for (pod, registered) in pods {
-            status_inputs.members.add_pod(pod, *registered, None, "", &now);
+            status_inputs.members.add_pod(pod.name.clone(), pod, *registered, None, "", &now);
         }
         let status = compute_status(&status_inputs);
         let condition = find_condition(&status.conditions, CONDITION_READY).expect("a condition");

@@ -1,14 +1,14 @@
 //! Tests that the `PolicyAccepted` condition warns about ineffective group settings.
 
-use std::collections::BTreeMap;
-
-use crate::support::load;
 use operator_core::key_server::observed_state::ObservedKeyServers;
 use operator_core::key_server::status::{
     CONDITION_POLICY_ACCEPTED, GroupStatusInputs, KeyServerSetInfo, MemberCounts, compute_status,
 };
-use operator_core::objects::conditions::{find_condition, time_from_millis};
+use operator_core::objects::conditions::find_condition;
 use operator_core::resources::policy::PolicySummary;
+
+use crate::group_status::status_inputs;
+use crate::support::load;
 
 /// Returns the `PolicyAccepted` message for a group with `spec`, asserting that the condition is
 /// true.
@@ -24,13 +24,6 @@ fn accepted_message_with_members(spec: &str, members: usize) -> String {
     let objects = load(&text);
     let observed = ObservedKeyServers::default();
     let status = compute_status(&GroupStatusInputs {
-        group: &objects.groups[0],
-        previous: None,
-        now: time_from_millis(0).expect("a time"),
-        paused: false,
-        group_rejections: &[],
-        rejections: &[],
-        warnings: &[],
         policy: Some(PolicySummary {
             permit_rules: 1,
             security_associations: 2,
@@ -39,8 +32,6 @@ fn accepted_message_with_members(spec: &str, members: usize) -> String {
             revision: "abc".to_owned(),
             gdoi_losses: Vec::new(),
         }),
-        policy_active: None,
-        policy_rejection: None,
         host: Some(KeyServerSetInfo {
             group: "voice",
             replicas: 1,
@@ -50,12 +41,7 @@ fn accepted_message_with_members(spec: &str, members: usize) -> String {
             queried: true,
         }),
         members: MemberCounts { expected: members, ..MemberCounts::default() },
-        failure: None,
-        transient_error: None,
-        signing_key_error: None,
-        evicted: None,
-        pod_selectors: BTreeMap::new(),
-        handled_rekey_request: None,
+        ..status_inputs(&objects.groups[0], &observed)
     });
     let condition =
         find_condition(&status.conditions, CONDITION_POLICY_ACCEPTED).expect("a condition");

@@ -1,7 +1,7 @@
 //! The addresses and the identity of a gateway or VM.
 
 use crds::v1alpha1::GroupMember;
-use operator_core::resources::group_member::policy_coverage::build_uncovered_host_condition;
+use operator_core::member_status::policy_coverage::build_uncovered_host_condition;
 use operator_core::resources::{host, namespace, policy};
 
 use crate::support::{association, group, load, member, permit};
@@ -22,7 +22,8 @@ const BETWEEN_MEMBERS: &str = "name: all, action: Permit, between: Members";
 
 #[test]
 fn host_cannot_claim_what_belongs_to_others() {
-    let (all, first) = (group_with_rule(BETWEEN_MEMBERS), host("a", "192.0.2.1/32, 10.7.0.0/16"));
+    let all = group_with_rule(BETWEEN_MEMBERS);
+    let first = host("a", "192.0.2.1/32, 10.7.0.0/16");
     for (addresses, expected) in [
         ("192.0.2.2/32, 10.7.0.0/16", "accepted"),
         ("192.0.2.2/32, 10.7.1.0/24", "host `a`"),

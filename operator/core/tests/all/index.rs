@@ -41,7 +41,7 @@ pub(crate) fn pod(host: u8, change: Change) -> Value {
     pod
 }
 
-fn node(change: Change) -> Object {
+pub(crate) fn node(change: Change) -> Object {
     let mut node = json!({
         "metadata": { "name": "node-1" },
         "status": {
@@ -63,7 +63,7 @@ pub(crate) fn group_member(change: Change) -> Value {
 }
 
 pub(crate) struct Cluster {
-    index: Index,
+    pub(crate) index: Index,
     pub(crate) now: Now,
 }
 
@@ -91,18 +91,28 @@ impl Cluster {
         self.index.apply(object, self.now.instant);
     }
 
+    pub(crate) fn advance(&mut self, seconds: u64) {
+        self.now.instant += Duration::from_secs(seconds);
+        self.now.since_epoch += Duration::from_secs(seconds);
+    }
+
+    pub(crate) fn report(&mut self, pod: &PodName, report: crds::enrolment::MemberReport) {
+        let source = operator_core::cluster::ReportSource::Feed;
+        self.index.record_report(pod, report, source, self.now.instant);
+    }
+
     pub(crate) fn view(&self) -> View<'_> {
         self.index.view(self.now)
     }
 
-    fn track(&self, decide: impl FnOnce(&View<'_>)) -> Reads {
+    pub(crate) fn track(&self, decide: impl FnOnce(&View<'_>)) -> Reads {
         let view = self.view();
         decide(&view);
         view.into_reads()
     }
 }
 
-fn to_key_server(pod: &mut Value) {
+pub(crate) fn to_key_server(pod: &mut Value) {
     let labels = operator_core::objects::labels::for_key_server_pods("wan");
     pod["metadata"] = json!({ "namespace": "shop", "name": "wan-ks-0", "labels": labels });
     pod["metadata"]["labels"]["getvpn.dev/role"] = json!("key-server");
@@ -112,7 +122,7 @@ fn build_configuration(view: &View<'_>) {
     render_configuration(view);
 }
 
-fn render_configuration(view: &View<'_>) -> String {
+pub(crate) fn render_configuration(view: &View<'_>) -> String {
     let caller = Caller {
         pod: view.pod("shop", "web-3").expect("a pod").clone(),
         is_via_agent: true,
@@ -121,6 +131,7 @@ fn render_configuration(view: &View<'_>) -> String {
         follows_feed: true,
         supports_pair_keys: true,
         supports_links: true,
+        supports_peer_lists: true,
     };
     let built = build_for_pod(view, &caller, &[]).expect("a configuration");
     built.response.configuration.to_string()
@@ -131,15 +142,8 @@ fn build_status(view: &View<'_>) {
 }
 
 fn plan_status(view: &View<'_>) -> GroupMemberStatus {
-    let inputs = MemberInputs {
-        member: &parse(group_member(|_| ())),
-        topic: None,
-        registered: None,
-        quota_conflict: None,
-        is_certified: false,
-        joined: &[],
-        peers: &[],
-    };
+    let member = parse(group_member(|_| ()));
+    let inputs = MemberInputs::new(&member);
     plan_member(view, &inputs, &mut Ledgers::default()).status
 }
 
@@ -228,7 +232,7 @@ fn only_running_pods_without_host_network_join() {
         let mut cluster = Cluster::new();
         cluster.apply(Object::Pod(parse(pod(3, change))));
         let (joining, _) = compare_members(&cluster.view(), "node-1", &[]);
-        let names = Vec::from_iter(joining.iter().map(PodName::to_string));
+        let names: Vec<_> = joining.iter().map(PodName::to_string).collect();
         assert_eq!(names, Vec::from_iter(joins.then_some("shop/web-3/3")));
     }
 }
@@ -332,8 +336,29 @@ fn a_new_group_member_starts_with_plaintext_only_for_a_pod_without_a_member() {
 }
 
 #[test]
+fn without_the_groups_record_only_a_running_member_skips_the_migration() {
+    let first_step = |phase: &str| {
+        let mut cluster = Cluster::new();
+        let metadata = json!({ "namespace": "shop", "name": "wan" });
+        let spec = json!({ "groupID": 7, "authentication": { "mode": "Certificate" }, "keyServers": {}, "migration": {} });
+        cluster.apply(Object::Group(parse(json!({ "metadata": metadata, "spec": spec }))));
+        let rules = json!([{ "name": "pods", "action": "Permit", "between": "Members" }]);
+        let spec = json!({ "groupRef": { "name": "wan" }, "order": 1, "rules": rules });
+        cluster.apply(Object::Association(parse(json!({ "metadata": metadata, "spec": spec }))));
+        let mut member = pod(3, |_| ());
+        member["status"]["phase"] = json!(phase);
+        cluster.apply(Object::Pod(parse(member)));
+        cluster.apply(Object::Pod(parse(pod(4, |pod| pod["metadata"]["annotations"] = json!({})))));
+        plan_status(&cluster.view()).migration.expect("a migration").step
+    };
+    assert_eq!(first_step("Pending"), MigrationStep::InboundOnly);
+    assert_eq!(first_step("Running"), MigrationStep::Bidirectional);
+}
+
+#[test]
 fn what_an_ip_block_matches_is_detected_once_and_an_upgrade_keeps_it() {
-    let (tetragon, cilium) = ("tracingpolicies.cilium.io", "ciliumendpoints.cilium.io");
+    let tetragon = "tracingpolicies.cilium.io";
+    let cilium = "ciliumendpoints.cilium.io";
     let of_older_operator = json!({ "observedGeneration": 1 });
     let recorded = json!({ "observedGeneration": 1, "ipBlocks": "AllAddresses" });
     for (resource, status, expected) in [
@@ -344,7 +369,7 @@ fn what_an_ip_block_matches_is_detected_once_and_an_upgrade_keeps_it() {
         (cilium, recorded, "AllAddresses"),
     ] {
         let mut cluster = Cluster::new();
-        (cluster.index).set_plugin_policies(crate::plugin_policies::scan(resource, None));
+        cluster.index.set_plugin_policies(crate::plugin_policies::scan(resource, None));
         let metadata = json!({ "namespace": "shop", "name": "wan" });
         let group = json!({ "metadata": metadata, "spec": { "groupID": 7 }, "status": status });
         cluster.apply(Object::Group(parse(group)));

@@ -86,7 +86,8 @@ fn collector_is_configured_and_changes_template_hash() {
 
 #[test]
 fn image_pull_secrets_are_set_and_change_template_hash() {
-    let (with, without) = (inputs("", None, &["registry"]), inputs("", None, &[]));
+    let with = inputs("", None, &["registry"]);
+    let without = inputs("", None, &[]);
     let references = pod(&with).image_pull_secrets.expect("image pull secrets are set");
     assert_eq!(references.len(), 1);
     assert_eq!(references[0].name, "registry");
@@ -206,8 +207,10 @@ fn existing_stateful_set_keeps_only_its_claim_templates() {
     let desired = build_objects(&inputs).stateful_set;
     let applied = with_existing_volume_claim_templates(desired.clone(), &existing).spec;
     let applied = applied.expect("specified");
-    let (existing, desired) = (existing.spec, desired.spec);
-    let (existing, desired) = (existing.expect("specified"), desired.expect("specified"));
+    let existing = existing.spec;
+    let desired = desired.spec;
+    let existing = existing.expect("specified");
+    let desired = desired.expect("specified");
     assert_ne!(desired.volume_claim_templates, existing.volume_claim_templates);
     assert_eq!(applied.volume_claim_templates, existing.volume_claim_templates);
     assert_eq!(applied.template, desired.template);
@@ -329,7 +332,8 @@ fn restricts_images_secrets_and_external_ca_members() {
                 namespaces: Vec::new(),
             };
             let names = certificate_name.map(|name| vec![name.to_owned()]);
-            let (host, inputs) = (&objects.groups[0], inputs(extra_spec, None, &[]));
+            let host = &objects.groups[0];
+            let inputs = inputs(extra_spec, None, &[]);
             let found =
                 find_violations(host, &inputs, &restrictions, "keyserver:1", names.as_deref());
             found.into_iter().map(|violation| violation.field).collect()

@@ -173,7 +173,8 @@ fn a_pod_in_a_marked_namespace_waits_for_its_group_member_or_its_group() {
             other => format!("{other:?}"),
         }
     };
-    let (node, sidecar) = (MemberPlacement::Node, MemberPlacement::Sidecar);
+    let node = MemberPlacement::Node;
+    let sidecar = MemberPlacement::Sidecar;
     assert_eq!(decide(&[], node, false, |_| ()), "waits for protected");
     assert_eq!(decide(&[], sidecar, false, |_| ()), "NotProtected");
     assert_eq!(decide(&[], node, true, |_| ()), "NotSelected");

@@ -50,10 +50,7 @@ impl Namespaces {
     }
 
     fn count(&mut self, peer: &str, treatment: Treatment, seen: i64, now: i64) {
-        let kind = match peer.contains('/') {
-            true => PeerKind::Workload,
-            false => PeerKind::Address,
-        };
+        let kind = if peer.contains('/') { PeerKind::Workload } else { PeerKind::Address };
         let edge = Edge::new("api", Outbound, kind, peer, 6, 80, treatment, 1);
         let ledger = self.ledgers.open(&self.members["shop"], START + now);
         ledger.add(edge, START + seen);
@@ -61,7 +58,8 @@ impl Namespaces {
 
     /// Updates the status of `shop`, and returns the start of its period and its number of edges.
     fn report(&mut self, now: i64) -> (i64, usize) {
-        let (shop, now) = (&self.members["shop"], START + now);
+        let shop = &self.members["shop"];
+        let now = START + now;
         let find = |it: &str| Vec::from_iter(self.members.get(it).cloned().map(Arc::new));
         self.ledgers.restart_after_migrations(shop, find, now);
         let mut current = shop.clone();

@@ -133,9 +133,10 @@ fn fail_open_has_no_exemptions() {
 #[test]
 fn unmatched_selector_message_suggests_existing_labels() {
     let pod = |labels: &[(&str, &str)]| {
-        Labels::from_iter(
-            labels.iter().map(|(label, value)| ((*label).to_owned(), (*value).to_owned())),
-        )
+        labels
+            .iter()
+            .map(|(label, value)| ((*label).to_owned(), (*value).to_owned()))
+            .collect::<Labels>()
     };
     let server = pod(&[("app", "key-server"), ("getvpn.dev/role", "key-server")]);
     let web = pod(&[("app", "web"), ("pod-template-hash", "6d4c")]);

@@ -8,21 +8,19 @@ use crds::enrolment::{GroupReport, MemberReport};
 use crds::pod::NO_TUN_DEVICE;
 use k8s_openapi::api::core::v1::Pod;
 use operator_core::key_server::status::MemberCounts;
-use operator_core::objects::conditions::{CONDITION_READY, find_condition, time_from_millis};
-use operator_core::resources::group_member::pods::pod_ip_addresses;
-use operator_core::resources::group_member::pods::{
-    MemberPod, belongs_to_group_member, uninjected_pod_names,
+use operator_core::member_status::policy_coverage::{
+    CONDITION_TRAFFIC_UNENCRYPTED, build_unencrypted_traffic_condition,
 };
-use operator_core::resources::group_member::policy_coverage::{
-    CONDITION_TRAFFIC_UNENCRYPTED, PodAddresses, build_unencrypted_traffic_condition,
-};
-use operator_core::resources::group_member::status::{
+use operator_core::member_status::{
     CONDITION_MULTICAST_UNAVAILABLE, CONDITION_POLICY_IN_SYNC, CONDITION_REGISTERED,
     MemberStatusInputs, compute_status, compute_status_with_conditions,
 };
+use operator_core::objects::conditions::{CONDITION_READY, find_condition, time_from_millis};
+use operator_core::resources::group_member::pods::{group_members_for_pod, uninjected_pod_names};
 use operator_core::resources::group_member::warnings::collect_member_warnings;
 use operator_core::resources::pod_selection::SelectorIndex;
 use operator_core::resources::{group::validate_with_associations, policy::build};
+use operator_core::workload::{Kind, REASON_NODE_NOT_READY, Workload};
 use serde_json::{Value, json};
 
 /// Returns the YAML for the group `voice` and a GroupMember that references it.
@@ -30,20 +28,37 @@ fn group_with_member(name: &str, extra_spec: &str) -> String {
     [group("voice", 7, ""), member(name, "voice", extra_spec)].concat()
 }
 
-fn pod(number: u8) -> MemberPod {
-    MemberPod {
-        is_adopted: false,
-        name: format!("web-{number}"),
-        uid: format!("uid-{number}"),
-        address: Some([10, 1, 1, number].into()),
-        node: Some(format!("node-{}", number % 2)),
-        ready: true,
-        on_node: false,
-        sidecar_image: Some("sidecar:1".to_owned()),
-        waiting_reason: None,
-        no_tun_device: false,
-        created: None,
-        runs_to_completion: false,
+pub(crate) fn pod(number: u8) -> Workload {
+    let mut pod = Workload::default();
+    pod.identity.kind = Kind::Sidecar;
+    pod.identity.name = format!("web-{number}");
+    pod.identity.uid = format!("uid-{number}");
+    pod.identity.addresses = vec![[10, 1, 1, number].into()];
+    pod.identity.node = Some(format!("node-{}", number % 2));
+    pod.member.is_ready = true;
+    pod.member.sidecar_image = Some("sidecar:1".to_owned());
+    pod
+}
+
+fn pod_with(number: u8, change: impl FnOnce(&mut Workload)) -> Workload {
+    let mut pod = pod(number);
+    change(&mut pod);
+    pod
+}
+
+pub(crate) fn member_inputs(objects: &crds::Manifests) -> MemberStatusInputs<'_> {
+    static NO_REPORTS: BTreeMap<String, MemberReport> = BTreeMap::new();
+    MemberStatusInputs {
+        member: &objects.members[0],
+        now: time_from_millis(0).expect("a time"),
+        rejection: None,
+        group: Some(&objects.groups[0]),
+        pods: &[],
+        without_sidecar: &[],
+        registered: None,
+        reports: &NO_REPORTS,
+        sidecar_image: "sidecar:1",
+        injection: injection_allowed(),
     }
 }
 
@@ -71,22 +86,16 @@ fn row(number: u8, missed_rekeys: u32) -> (String, MemberRow) {
 fn pods_that_missed_a_rekey_are_listed_and_block_readiness() {
     let mut objects = load(&group_with_member("phones", ""));
     objects.members[0].metadata.namespace = Some("wan".to_owned());
-    let pods: Vec<MemberPod> = (1..=5).map(pod).collect();
+    let pods: Vec<Workload> = (1..=5).map(pod).collect();
     let reports = BTreeMap::new();
     let evaluate = |missed: &[u8]| {
         let rows = (1..=5).map(|number| row(number, u32::from(missed.contains(&number))));
         let registered: BTreeMap<String, MemberRow> = rows.collect();
         compute_status(&MemberStatusInputs {
-            member: &objects.members[0],
-            now: time_from_millis(0).expect("a time"),
-            rejection: None,
-            group: Some(&objects.groups[0]),
             pods: &pods,
-            without_sidecar: &[],
             registered: Some(&registered),
             reports: &reports,
-            sidecar_image: "sidecar:1",
-            injection: injection_allowed(),
+            ..member_inputs(&objects)
         })
     };
     let in_sync = evaluate(&[]);
@@ -121,7 +130,7 @@ fn pods_that_missed_a_rekey_are_listed_and_block_readiness() {
 fn stale_report_does_not_override_key_servers_and_probe() {
     let mut objects = load(&group_with_member("phones", ""));
     objects.members[0].metadata.namespace = Some("wan".to_owned());
-    let mut pods: Vec<MemberPod> = (1..=2).map(pod).collect();
+    let mut pods: Vec<Workload> = (1..=2).map(pod).collect();
     let stale_report = MemberReport {
         fail_closed_active: true,
         groups: vec![GroupReport {
@@ -133,29 +142,30 @@ fn stale_report_does_not_override_key_servers_and_probe() {
         ..MemberReport::default()
     };
     let reports = BTreeMap::from([("uid-2".to_owned(), stale_report)]);
-    let evaluate = |pods: &[MemberPod], registered: Option<&BTreeMap<String, MemberRow>>| {
+    let evaluate = |pods: &[Workload], registered: Option<&BTreeMap<String, MemberRow>>| {
         let status = compute_status(&MemberStatusInputs {
-            member: &objects.members[0],
-            now: time_from_millis(0).expect("a time"),
-            rejection: None,
-            group: Some(&objects.groups[0]),
             pods,
-            without_sidecar: &[],
             registered,
             reports: &reports,
-            sidecar_image: "sidecar:1",
-            injection: injection_allowed(),
+            ..member_inputs(&objects)
         });
         let counts = status.pods.expect("counts");
         (counts.registered, counts.fail_closed_active)
     };
     // Count the fail-closed pods as the group's status does.
-    let fail_closed_count = |pods: &[MemberPod]| {
+    let fail_closed_count = |pods: &[Workload]| {
         let now = time_from_millis(0).expect("a time");
         let mut counts = MemberCounts::default();
         for pod in pods {
             let report = reports.get(&pod.uid).cloned();
-            counts.add_pod(pod, pod.is_registered(Some(true)), report, "sidecar:1", &now);
+            counts.add_pod(
+                pod.name.clone(),
+                pod,
+                pod.member.is_registered(Some(true)),
+                report,
+                "sidecar:1",
+                &now,
+            );
         }
         counts.fail_closed_active
     };
@@ -164,7 +174,7 @@ fn stale_report_does_not_override_key_servers_and_probe() {
     assert_eq!(fail_closed_count(&pods), 0);
     // While the key servers cannot be queried, the readiness probe alone determines registration.
     assert_eq!(evaluate(&pods, None), (2, 0));
-    pods[1].ready = false;
+    pods[1].member.is_ready = false;
     assert_eq!(evaluate(&pods, None), (1, 1));
     assert_eq!(evaluate(&pods, Some(&rows)), (1, 1));
     assert_eq!(fail_closed_count(&pods), 1);
@@ -172,20 +182,14 @@ fn stale_report_does_not_override_key_servers_and_probe() {
 
 /// Returns the count of registered pods, and the reason and message of the `Ready` condition. The
 /// key servers list `pod`, which has sent `report`.
-fn summarize(pod: MemberPod, report: Option<MemberReport>) -> (i32, String, String) {
+fn summarize(pod: Workload, report: Option<MemberReport>) -> (i32, String, String) {
     let mut objects = load(&group_with_member("phones", ""));
     objects.members[0].metadata.namespace = Some("wan".to_owned());
     let status = compute_status(&MemberStatusInputs {
-        member: &objects.members[0],
-        now: time_from_millis(0).expect("a time"),
-        rejection: None,
-        group: Some(&objects.groups[0]),
         reports: &BTreeMap::from_iter(report.map(|it| (pod.uid.clone(), it))),
         pods: &[pod],
-        without_sidecar: &[],
         registered: Some(&BTreeMap::from([row(1, 0)])),
-        sidecar_image: "sidecar:1",
-        injection: injection_allowed(),
+        ..member_inputs(&objects)
     });
     let ready = find_condition(&status.conditions, CONDITION_READY).expect("a condition");
     let registered = status.pods.as_ref().expect("counts").registered;
@@ -208,7 +212,7 @@ fn report_with_keys(registered: bool) -> MemberReport {
 fn unready_node_is_named_whatever_its_pod_reported_last() {
     for had_keys in [true, false] {
         let mut pod = pod(1);
-        pod.mark_node_unready();
+        pod.member.mark_unready(REASON_NODE_NOT_READY);
         let (registered, reason, message) = summarize(pod, Some(report_with_keys(had_keys)));
         assert_eq!((registered, reason.as_str()), (0, "NodeNotReady"));
         assert!(message.ends_with("`web-1` on node `node-1`"), "{message}");
@@ -222,8 +226,12 @@ fn pod_that_is_cut_off_is_named_with_the_cause_in_both_placements() {
             cut_off: Some("table `strict` drops UDP 4500".to_owned()),
             ..report_with_keys(true)
         };
-        let (registered, reason, message) =
-            summarize(MemberPod { on_node, ..pod(1) }, Some(report));
+        let (registered, reason, message) = summarize(
+            pod_with(1, |pod| {
+                pod.identity.kind = if on_node { Kind::OnNode } else { Kind::Sidecar }
+            }),
+            Some(report),
+        );
         assert_eq!((registered, reason.as_str()), (0, "PodCutOff"));
         let expected = "`web-1` on node `node-1` (table `strict` drops UDP 4500)";
         assert!(message.ends_with(expected), "{message}");
@@ -244,16 +252,10 @@ fn unregistered(reason: &str, exposed: bool) -> (String, String) {
         ..MemberReport::default()
     };
     let status = compute_status(&MemberStatusInputs {
-        member: &objects.members[0],
-        now: time_from_millis(0).expect("a time"),
-        rejection: None,
-        group: Some(&objects.groups[0]),
         pods: &[pod(1)],
-        without_sidecar: &[],
         registered: Some(&BTreeMap::new()),
         reports: &BTreeMap::from([("uid-1".to_owned(), report)]),
-        sidecar_image: "sidecar:1",
-        injection: injection_allowed(),
+        ..member_inputs(&objects)
     });
     let condition =
         find_condition(&status.conditions, CONDITION_REGISTERED).expect("the condition exists");
@@ -296,7 +298,11 @@ fn finds_uninjected_pods_unless_terminating_or_opted_out() {
     ];
     let member_pods: Vec<_> = pods
         .iter()
-        .filter(|pod| belongs_to_group_member(pod, "phones", &members))
+        .filter(|pod| {
+            group_members_for_pod(pod, &members)
+                .iter()
+                .any(|member| member.metadata.name.as_deref() == Some("phones"))
+        })
         .filter_map(|pod| pod.metadata.name.as_deref())
         .collect();
     assert_eq!(member_pods, ["member"], "a pod injected for another GroupMember is adopted");
@@ -308,23 +314,18 @@ fn finds_uninjected_pods_unless_terminating_or_opted_out() {
 fn a_member_whose_pods_have_no_sidecar_is_not_ready() {
     let mut objects = load(&group_with_member("phones", ""));
     objects.members[0].metadata.namespace = Some("wan".to_owned());
-    let evaluate = |pods: &[MemberPod], names: &[&str]| {
+    let evaluate = |pods: &[Workload], names: &[&str]| {
         let names: Vec<String> = names.iter().map(|name| (*name).to_owned()).collect();
         let status = compute_status(&MemberStatusInputs {
-            member: &objects.members[0],
-            now: time_from_millis(0).expect("a time"),
-            rejection: None,
-            group: Some(&objects.groups[0]),
             pods,
             without_sidecar: &names,
             registered: Some(&BTreeMap::new()),
-            reports: &BTreeMap::new(),
-            sidecar_image: "sidecar:1",
-            injection: injection_allowed(),
+            ..member_inputs(&objects)
         });
         let condition =
             |kind| find_condition(&status.conditions, kind).expect("the condition exists").clone();
-        let (ready, registered) = (condition(CONDITION_READY), condition(CONDITION_REGISTERED));
+        let ready = condition(CONDITION_READY);
+        let registered = condition(CONDITION_REGISTERED);
         assert_eq!(ready.status, registered.status);
         (registered.status, registered.reason, registered.message)
     };
@@ -346,18 +347,11 @@ fn no_pod_is_registered_with_missing_group() {
     let objects = load(&group_with_member("phones", ""));
     let registered = |group| {
         let status = compute_status(&MemberStatusInputs {
-            member: &objects.members[0],
-            now: time_from_millis(0).expect("a time"),
-            rejection: None,
             group,
             pods: &[pod(1)],
-            without_sidecar: &[],
             // The key servers could not be queried, and the sidecar's readiness indicates that it
             // has keys.
-            registered: None,
-            reports: &BTreeMap::new(),
-            sidecar_image: "sidecar:1",
-            injection: injection_allowed(),
+            ..member_inputs(&objects)
         });
         status.pods.expect("pod counts").registered
     };
@@ -377,7 +371,7 @@ fn reports_missing_tun_device_until_sidecar_is_ready() {
             }] },
         }))
         .expect("a pod");
-        MemberPod::new(&pod).expect("a view").no_tun_device
+        Workload::from_pod(pod).member.no_tun_device
     };
     let termination_message = format!("gm-sidecar: {NO_TUN_DEVICE}; ask the node's administrator");
     assert!(no_tun_device(false, &termination_message));
@@ -393,18 +387,7 @@ fn warns_about_bypass_flow_blocked_before_registration() {
             "  podSelector: {{ matchLabels: {{ app: phone }} }}\n  bypass: [{{ name: ospf, protocol: OSPF }}]\n  failClosed: {fail_closed}\n"
         );
         let objects = load(&group_with_member("phones", &text));
-        let status = compute_status(&MemberStatusInputs {
-            member: &objects.members[0],
-            now: time_from_millis(0).expect("a time"),
-            rejection: None,
-            group: Some(&objects.groups[0]),
-            pods: &[],
-            without_sidecar: &[],
-            registered: None,
-            reports: &BTreeMap::new(),
-            sidecar_image: "sidecar:1",
-            injection: injection_allowed(),
-        });
+        let status = compute_status(&member_inputs(&objects));
         find_condition(&status.conditions, CONDITION_READY)
             .expect("the condition exists")
             .message
@@ -477,18 +460,7 @@ fn annotation_suppresses_lockout_warning() {
             let name = "getvpn.dev/management-access".to_owned();
             BTreeMap::from([(name, access.to_owned())])
         });
-        let status = compute_status(&MemberStatusInputs {
-            member: &objects.members[0],
-            now: time_from_millis(0).expect("a time"),
-            rejection: None,
-            group: Some(&objects.groups[0]),
-            pods: &[],
-            without_sidecar: &[],
-            registered: None,
-            reports: &BTreeMap::new(),
-            sidecar_image: "sidecar:1",
-            injection: injection_allowed(),
-        });
+        let status = compute_status(&member_inputs(&objects));
         let ready =
             find_condition(&status.conditions, CONDITION_READY).expect("the condition exists");
         ready.message.clone()
@@ -509,26 +481,15 @@ fn annotation_suppresses_lockout_warning() {
 // GET VPN row 60
 #[test]
 fn reports_pod_selector_and_addresses() {
-    let pods = |member_spec: &str, found: &[MemberPod]| {
+    let pods = |member_spec: &str, found: &[Workload]| {
         let objects = load(&group_with_member("phones", member_spec));
-        let status = compute_status(&MemberStatusInputs {
-            member: &objects.members[0],
-            now: time_from_millis(0).expect("a time"),
-            rejection: None,
-            group: Some(&objects.groups[0]),
-            pods: found,
-            without_sidecar: &[],
-            registered: None,
-            reports: &BTreeMap::new(),
-            sidecar_image: "sidecar:1",
-            injection: injection_allowed(),
-        });
+        let status = compute_status(&MemberStatusInputs { pods: found, ..member_inputs(&objects) });
         let pods = status.pods.expect("the pod status is always set");
         (pods.selector, pods.addresses)
     };
     let labels = "  podSelector: { matchLabels: { tier: edge, app: phone } }\n";
     let mut starting = pod(3);
-    starting.address = None;
+    starting.identity.addresses.clear();
     assert_eq!(
         pods(labels, &[pod(2), starting, pod(1)]),
         (
@@ -538,11 +499,11 @@ fn reports_pod_selector_and_addresses() {
     );
     // A recreated pod has a different address.
     let mut recreated = pod(1);
-    recreated.address = Some([10, 1, 7, 9].into());
+    recreated.identity.addresses = vec![[10, 1, 7, 9].into()];
     assert_eq!(pods(labels, &[recreated]).1, ["10.1.7.9"]);
     assert_eq!(pods("  podSelector: {}\n", &[]), (Some(String::new()), vec![]));
     assert_eq!(pods("", &[pod(1)]), (None, vec!["10.1.1.1".to_owned()]));
-    let many: Vec<MemberPod> = (0..100).map(pod).collect();
+    let many: Vec<Workload> = (0..100).map(pod).collect();
     assert_eq!(pods(labels, &many).1.len(), 64);
 }
 
@@ -563,16 +524,10 @@ fn lists_pods_without_multicast_when_rekeys_use_it() {
             ("uid-2".to_owned(), report(without)),
         ]);
         let status = compute_status(&MemberStatusInputs {
-            member: &objects.members[0],
-            now: time_from_millis(0).expect("a time"),
-            rejection: None,
-            group: Some(&objects.groups[0]),
             pods: &pods,
-            without_sidecar: &[],
             registered: Some(&BTreeMap::new()),
             reports: &reports,
-            sidecar_image: "sidecar:1",
-            injection: injection_allowed(),
+            ..member_inputs(&objects)
         });
         let condition = find_condition(&status.conditions, CONDITION_MULTICAST_UNAVAILABLE)?;
         assert_eq!(condition.status, "True");
@@ -606,20 +561,9 @@ fn uncovered_pods_block_readiness_and_are_listed_with_remedy() {
         let extra_condition = build_unencrypted_traffic_condition(
             &policy,
             &objects.members[0],
-            &[PodAddresses { pod: "web-1".to_owned(), addresses: pod_ip_addresses(&running) }],
+            &[Workload::from_pod(running.clone())],
         );
-        let inputs = MemberStatusInputs {
-            member: &objects.members[0],
-            now: time_from_millis(0).expect("a time"),
-            rejection: None,
-            group: Some(&objects.groups[0]),
-            pods: &[pod(1)],
-            without_sidecar: &[],
-            registered: None,
-            reports: &BTreeMap::new(),
-            sidecar_image: "sidecar:1",
-            injection: injection_allowed(),
-        };
+        let inputs = MemberStatusInputs { pods: &[pod(1)], ..member_inputs(&objects) };
         compute_status_with_conditions(&inputs, extra_condition.into_iter().collect()).conditions
     };
     let conditions = evaluate("192.168.0.0/16");
@@ -656,25 +600,19 @@ fn starting_pods_get_grace_period_and_finishing_pods_are_ignored() {
     let mut objects = load(&group_with_member("phones", ""));
     objects.members[0].metadata.namespace = Some("wan".to_owned());
     let at = |seconds: u64| time_from_millis(seconds * 1000).expect("a time");
-    let new_pod = |number: u8, runs_to_completion: bool| MemberPod {
-        created: Some(at(100)),
-        runs_to_completion,
-        ready: false,
-        ..pod(number)
+    let new_pod = |number: u8, runs_to_completion: bool| {
+        pod_with(number, |pod| {
+            pod.identity.created = Some(at(100));
+            pod.member.runs_to_completion = runs_to_completion;
+            pod.member.is_ready = false;
+        })
     };
     // Each call uses the status from the previous call as its input.
-    let mut evaluate = |pods: &[MemberPod], seconds: u64| {
+    let mut evaluate = |pods: &[Workload], seconds: u64| {
         let status = compute_status(&MemberStatusInputs {
-            member: &objects.members[0],
             now: at(seconds),
-            rejection: None,
-            group: Some(&objects.groups[0]),
             pods,
-            without_sidecar: &[],
-            registered: None,
-            reports: &BTreeMap::new(),
-            sidecar_image: "sidecar:1",
-            injection: injection_allowed(),
+            ..member_inputs(&objects)
         });
         let registered = find_condition(&status.conditions, CONDITION_REGISTERED)
             .expect("the condition exists")
@@ -706,8 +644,9 @@ fn starting_pods_get_grace_period_and_finishing_pods_are_ignored() {
         }))
         .expect("a pod")
     };
-    assert_eq!(MemberPod::new(&exited_pod("Never")), None);
-    assert!(MemberPod::new(&exited_pod("Always")).is_some(), "the container will be restarted");
+    let has_completed = |policy| Workload::from_pod(exited_pod(policy)).member.has_completed;
+    assert!(has_completed("Never"));
+    assert!(!has_completed("Always"), "the container will be restarted");
 }
 
 #[test]
@@ -717,26 +656,20 @@ fn only_adopted_pods_are_exposed_by_a_volatile_cni_directory() {
     let objects = load(&group_with_member("phones", ""));
     let limitations =
         [vec![VolatileCniDirectory], vec![VolatileCniDirectory, NoEgressHook], vec![]];
-    let pods = [(1, true), (2, false), (3, true)].map(|(number, is_adopted)| MemberPod {
-        on_node: true,
-        is_adopted,
-        ..pod(number)
+    let pods = [(1, true), (2, false), (3, true)].map(|(number, is_adopted)| {
+        pod_with(number, |pod| {
+            pod.identity.kind = Kind::OnNode;
+            pod.member.is_adopted = is_adopted;
+        })
     });
     let reports = pods.iter().zip(limitations).map(|(pod, node_limitations)| {
         let report = crds::enrolment::MemberReport { node_limitations, ..Default::default() };
         (pod.uid.clone(), report)
     });
     let status = compute_status(&MemberStatusInputs {
-        member: &objects.members[0],
-        now: time_from_millis(0).expect("a time"),
-        rejection: None,
-        group: Some(&objects.groups[0]),
         pods: &pods,
-        without_sidecar: &[],
-        registered: None,
         reports: &reports.collect(),
-        sidecar_image: "sidecar:1",
-        injection: injection_allowed(),
+        ..member_inputs(&objects)
     });
     for (kind, named) in [("PlaintextAfterReboot", "`web-1`"), ("KernelFeatureMissing", "`web-2`")]
     {

@@ -132,7 +132,8 @@ impl Simulation {
     }
 
     fn reconcile(&self, index: usize, now: Instant) -> MigrationStatus {
-        let (group, member) = (&self.group, &self.members[index]);
+        let group = &self.group;
+        let member = &self.members[index];
         let spec = group.spec.migration.as_ref().expect("a migration");
         let planner = MigrationPlanner {
             spec,
@@ -190,7 +191,10 @@ impl Simulation {
                 NamespaceState {
                     pods: vec![pod],
                     is_released: is_released(&self.members[index]),
-                    held_back: (self.status(index).held_back.iter())
+                    held_back: self
+                        .status(index)
+                        .held_back
+                        .iter()
                         .map(|it| ("all".to_owned(), it.clone()))
                         .collect(),
                     ..NamespaceState::default()

@@ -224,6 +224,6 @@ fn external_key_servers_reject_associations_and_unsupported_member_settings() {
         member("translated", "wan", "  natTraversal: Required\n"),
     ]);
     let named = rejections.iter().filter_map(|it| it.split('`').nth(1));
-    assert_eq!(Vec::from_iter(named), ["wan", "third", "translated"], "{rejections:?}");
+    assert_eq!(named.collect::<Vec<_>>(), ["wan", "third", "translated"], "{rejections:?}");
     assert!(rejections[0].starts_with("InvalidReference SecurityAssociation"));
 }

@@ -9,8 +9,8 @@ use crds::services::ServiceProtocol;
 use k8s_openapi::api::core::v1::Pod;
 use k8s_openapi::api::networking::v1::NetworkPolicy;
 use operator_core::pods::network_policies::{
-    IpBlocks, Labels, NetworkPolicyPodInfo, OperatorPods, VpnTrafficPolicyOptions,
-    build_vpn_traffic_policy, compute_allowed_traffic, depends_on_namespace,
+    IpBlocks, Labels, NamespacePolicies, OperatorPods, PodPolicies, VpnTrafficPolicyOptions,
+    build_vpn_traffic_policy, to_address_rules,
 };
 use operator_core::workload::{Identity, Workload};
 use serde::Deserialize;
@@ -51,7 +51,9 @@ fn pod(name: &str, test_pod: &TestPod) -> Pod {
 
 /// Returns `pod` as a member with the address 10.0.0.`host`.
 fn identity(mut pod: Pod, host: u8) -> Identity {
-    (pod.metadata.annotations.get_or_insert_default())
+    pod.metadata
+        .annotations
+        .get_or_insert_default()
         .insert(crds::node_member::ANNOTATION.to_owned(), String::new());
     Identity { addresses: vec![IpAddr::from([10, 0, 0, host])], ..Workload::from_pod(pod).identity }
 }
@@ -61,13 +63,31 @@ fn policy(name: &str, spec: &Value) -> NetworkPolicy {
     serde_json::from_value(policy).expect("a policy")
 }
 
+#[derive(Clone, Copy)]
+struct Peer<'a> {
+    pod: &'a Identity,
+    namespace: &'a Labels,
+}
+
+fn with_addresses(policies: PodPolicies, members: &[Peer<'_>]) -> Option<NetworkPolicies> {
+    let resolved = policies.with_addresses(
+        |selector| {
+            let list =
+                |peer: &Peer<'_>| selector.list(peer.pod, &peer.pod.addresses, peer.namespace);
+            to_address_rules(members.iter().flat_map(list)).into()
+        },
+        || members.iter().flat_map(|peer| peer.pod.addresses.clone()).collect(),
+    );
+    resolved.ok()
+}
+
 fn resolve<'a>(
-    local: NetworkPolicyPodInfo<'_>,
+    local: Peer<'_>,
     policies: impl IntoIterator<Item = &'a NetworkPolicy>,
-    members: &[NetworkPolicyPodInfo<'_>],
+    members: &[Peer<'_>],
 ) -> NetworkPolicies {
-    compute_allowed_traffic(local, policies, members, IpBlocks::AllAddresses)
-        .expect("small policies")
+    let policies = PodPolicies::new(local.pod, policies, IpBlocks::AllAddresses);
+    with_addresses(policies.expect("small policies"), members).expect("few peers")
 }
 
 #[test]
@@ -88,22 +108,16 @@ fn resolved_policies_match_expected_connectivity() {
         })
         .collect();
     let namespace = &Labels::from([("team".to_owned(), "a".to_owned())]);
-    let members: Vec<NetworkPolicyPodInfo<'_>> =
-        pods.iter().map(|(_, pod, _)| NetworkPolicyPodInfo { pod, namespace }).collect();
+    let members: Vec<Peer<'_>> = pods.iter().map(|(_, pod, _)| Peer { pod, namespace }).collect();
     for case in &matrix.cases {
         let policies: Vec<NetworkPolicy> =
             case.specs.iter().map(|spec| policy("p", spec)).collect();
         for member in &members {
-            // The operator omits the member pods of namespaces that no policy depends on, so
-            // omitting them must not change the result.
-            if !policies.iter().any(|it| depends_on_namespace(member.pod, it, "shop", namespace)) {
-                assert_eq!(
-                    resolve(*member, &policies, &[]),
-                    resolve(*member, &policies, &members),
-                    "{}",
-                    case.name
-                );
-            }
+            let named = PodPolicies::new(member.pod, &policies, IpBlocks::AllAddresses);
+            let served = NamespacePolicies::new("shop", &policies).lists_for(&member.pod.labels);
+            let named = named.expect("small policies").rules;
+            let mut lists = named.rules().filter_map(|rule| rule.peer_list);
+            assert!(lists.all(|list| served.contains(&list)), "{}", case.name);
         }
         let by_pod: BTreeMap<&str, (IpAddr, NetworkPolicies)> = pods
             .iter()
@@ -187,14 +201,14 @@ fn companion_policy_admits_esp_from_anywhere_if_hosts_may_be_members() {
 }
 
 /// Resolves `policy` for one of two pods, which have the addresses 10.0.0.1 and 10.0.0.2.
-fn resolve_egress(policy: &NetworkPolicy, ip_blocks: IpBlocks<'_>) -> Option<NetworkPolicies> {
+fn resolve_egress(policy: &NetworkPolicy, ip_blocks: IpBlocks) -> Option<NetworkPolicies> {
     let labels = json!({ "getvpn.dev/role": "member" });
     let pod = json!({ "metadata": { "namespace": "data", "labels": labels } });
     let pod: Pod = serde_json::from_value(pod).expect("a pod");
     let namespace = &Labels::from([("kubernetes.io/metadata.name".to_owned(), "data".to_owned())]);
     let pods = [1, 2].map(|host| identity(pod.clone(), host));
-    let members = pods.each_ref().map(|pod| NetworkPolicyPodInfo { pod, namespace });
-    compute_allowed_traffic(members[0], [policy], &members, ip_blocks).ok()
+    let members = pods.each_ref().map(|pod| Peer { pod, namespace });
+    with_addresses(PodPolicies::new(members[0].pod, [policy], ip_blocks).ok()?, &members)
 }
 
 #[test]
@@ -207,11 +221,12 @@ fn companion_policy_allows_nothing_inside_esp() {
 
 #[test]
 fn ip_block_matches_no_member_on_cilium() {
-    let (member, host) = (IpAddr::from([10, 0, 0, 2]), IpAddr::from([192, 0, 2, 1]));
+    let member = IpAddr::from([10, 0, 0, 2]);
+    let host = IpAddr::from([192, 0, 2, 1]);
     let spec = json!({ "egress": [{ "to": [{ "ipBlock": { "cidr": "0.0.0.0/0" } }] }] });
     for (ip_blocks, expected) in [
         (IpBlocks::AllAddresses, [true, true]),
-        (IpBlocks::ExceptMembers(&[member]), [false, true]),
+        (IpBlocks::ExceptMembers, [false, true]),
         (IpBlocks::Nothing, [false, false]),
     ] {
         let allowed = resolve_egress(&policy("p", &spec), ip_blocks).expect("rules");
@@ -227,7 +242,7 @@ fn policies_beyond_the_budget_are_refused() {
     for (size, fits) in [(100, true), (200, false)] {
         let to = (0..size).map(|it| json!({ "ipBlock": { "cidr": format!("192.0.2.{it}/32") } }));
         let ports = (1..=size).map(|it| json!({ "port": it }));
-        let rule = json!({ "to": Vec::from_iter(to), "ports": Vec::from_iter(ports) });
+        let rule = json!({ "to": to.collect::<Vec<_>>(), "ports": ports.collect::<Vec<_>>() });
         let allowed =
             resolve_egress(&policy("p", &json!({ "egress": [rule] })), IpBlocks::AllAddresses);
         assert_eq!(allowed.is_some(), fits);
@@ -242,8 +257,7 @@ fn a_peer_without_a_namespace_selector_is_in_the_policys_namespace() {
         (pod, Labels::from([("name".to_owned(), namespace.to_owned())]))
     });
     let identities = [identity(pods[0].0.clone(), 1), identity(pods[1].0.clone(), 2)];
-    let members = [0, 1]
-        .map(|index| NetworkPolicyPodInfo { pod: &identities[index], namespace: &pods[index].1 });
+    let members = [0, 1].map(|index| Peer { pod: &identities[index], namespace: &pods[index].1 });
     let admitted = |peer| {
         let spec = json!({ "podSelector": {}, "ingress": [{ "from": [peer] }] });
         let allowed = resolve(members[0], [&policy("p", &spec)], &members);

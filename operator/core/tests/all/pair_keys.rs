@@ -146,7 +146,8 @@ fn a_key_goes_only_with_its_address_or_to_a_newer_pod_of_the_node() {
 
 #[test]
 fn a_network_has_one_key_and_no_pod_inside() {
-    let (mut it, network) = (Fixture::new(), IpNet::new(address(128), 25).expect("a prefix"));
+    let mut it = Fixture::new();
+    let network = IpNet::new(address(128), 25).expect("a prefix");
     for (gateway, key) in [(1, 1), (2, 1), (3, 3)] {
         it.add(gateway, 0, &[gateway]);
         let host =
@@ -172,7 +173,7 @@ fn a_second_key_of_a_pod_is_reported_once() {
         fixture.join(1, 0, 1, key);
         let warnings = fixture.topic.take_key_warnings().into_iter();
         assert_eq!(
-            Vec::from_iter(warnings.map(|(member, warning)| (member.name, warning))),
+            warnings.map(|(member, warning)| (member.name, warning)).collect::<Vec<_>>(),
             Vec::from_iter(is_reported.then(|| ("1".to_owned(), KeyWarning::Replaced))),
             "{key:?}"
         );

@@ -71,8 +71,10 @@ fn describe(policies: &PluginPolicies, has_pod: bool) -> Option<String> {
 #[test]
 fn a_policy_is_found_if_it_may_select_a_pod() {
     let labels = |key: &str, value: &str| json!({ "matchLabels": { key: value } });
-    let (web, db) = (labels("app", "web"), labels("app", "db"));
-    let (team, other_team) = (labels("team", "a"), labels("team", "b"));
+    let web = labels("app", "web");
+    let db = labels("app", "db");
+    let team = labels("team", "a");
+    let other_team = labels("team", "b");
     for (resource, selecting, other) in [
         (
             "globalnetworkpolicies.crd.projectcalico.org",
@@ -136,7 +138,8 @@ fn what_is_unknown_counts_as_selecting() {
 
 #[test]
 fn a_resource_of_an_unknown_plugin_is_named() {
-    let (resource, objects) = ("fqdnnetworkpolicies.example.com", [policy(json!({}))]);
+    let resource = "fqdnnetworkpolicies.example.com";
+    let objects = [policy(json!({}))];
     let listed = describe(&scan(resource, Some(&objects)), true);
     assert_eq!(listed, Some(format!("`{resource}/rule`")));
     let (reason, message) = evaluate(&scan(resource, None), true, json!({}));

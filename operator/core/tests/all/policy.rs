@@ -1,6 +1,6 @@
 //! Tests the group policy that is sent to the key servers.
 
-use crate::support::{association, group, load, permit};
+use crate::support::{association, group, load, permit, policy};
 use crds::identity::IdentityKind;
 use crds::policy::{
     Action, AntiReplay, Direction, Encapsulation, EspEncryption, GdoiSignatureHash, GroupPolicy,
@@ -12,15 +12,6 @@ use operator_core::resources::policy::{
     REKEY_EXEMPTION_RULE_NAME, build, build_with_group_isolation, compute_revision_hash, summarize,
     with_previous_keying,
 };
-
-fn policy(text: &[String]) -> GroupPolicy {
-    let manifests = load(&text.concat());
-    let validated =
-        validate_with_associations(&manifests.groups[0], &manifests.security_associations)
-            .expect("served");
-    assert_eq!(validated.rejections, []);
-    build(&validated).expect("built")
-}
 
 fn rules(policy: &GroupPolicy) -> Vec<(&str, String)> {
     let text = |rule: &Rule| {

@@ -144,10 +144,14 @@ impl Fixture {
             "spec": { "groupRef": { "name": "wan" }, "order": 1, "rules": [rule] },
         }))];
         let catalog = ResourceIndex::new(allowed, &associations, &members);
-        let records = Vec::from_iter(self.groups.iter().flat_map(|group| {
-            let own = list_records(group, recorded_admissions(group), "shop", members.iter());
-            own.into_iter().map(move |entry| (group, entry))
-        }));
+        let records: Vec<_> = self
+            .groups
+            .iter()
+            .flat_map(|group| {
+                let own = list_records(group, recorded_admissions(group), "shop", members.iter());
+                own.into_iter().map(move |entry| (group, entry))
+            })
+            .collect();
         let admissions = NamespaceAdmissions::new(
             "shop",
             &catalog,
@@ -155,7 +159,8 @@ impl Fixture {
         );
         let workloads = pods.iter().map(|pod| Arc::new(Workload::from_pod(pod.clone())));
         let namespace = NamespaceState {
-            pods: (workloads.clone())
+            pods: workloads
+                .clone()
                 .filter_map(|pod| AdmittedWorkload::from_pod(&pod, &admissions))
                 .collect(),
             is_released: self.is_released,
@@ -164,7 +169,8 @@ impl Fixture {
         };
         let cluster = ClusterState {
             namespaces: [("shop".to_owned(), namespace)].into(),
-            outsiders: (workloads.filter(|pod| !pod.is_member_pod() && pod.holds_addresses()))
+            outsiders: workloads
+                .filter(|pod| !pod.is_member_pod() && pod.holds_addresses())
                 .collect(),
             vacant_addresses: self.vacant.clone(),
             ready_nodes: ["a".to_owned()].into(),
@@ -306,7 +312,7 @@ fn released_pods_get_plaintext_and_take_no_part_in_migrations() {
         fixture.members.retain(|_| has_group_member);
         fixture.is_released = true;
         for _leader in 0..2 {
-            let steps = Vec::from_iter(fixture.reconcile().steps.values().copied());
+            let steps: Vec<_> = fixture.reconcile().steps.values().copied().collect();
             assert_eq!(steps, [MigrationStep::InboundOnly; 2]);
             assert!(fixture.topic.pod_states(fixture.now()).is_empty());
             fixture.change_leader();

@@ -383,7 +383,8 @@ fn external_addresses_are_translated_only_in_their_own_namespace() {
 #[test]
 fn feed_includes_services_of_any_namespace_that_target_roster_pods() {
     let external = json!({ "externalIPs": ["192.0.2.7"], "internalTrafficPolicy": "Local" });
-    let (web, other) = (service("web", external), without_selector("other", "10.96.0.8"));
+    let web = service("web", external);
+    let other = without_selector("other", "10.96.0.8");
     let endpoints = slice("web", json!([{ "addresses": ["10.244.0.3"] }]));
     let pod = json!({
         "metadata": { "uid": "1", "annotations": { "getvpn.dev/node-member": "{}" } },

@@ -80,7 +80,8 @@ fn a_group_can_require_node_agents_of_other_namespaces() {
     let shared = platform("  allowedNamespaces: { from: All, placement: Node }\n");
     let rejected_field = |spec: &str| {
         let own = shop(spec);
-        let (groups, rules) = (&own.groups, &own.security_associations);
+        let groups = &own.groups;
+        let rules = &own.security_associations;
         let report = validate_with_shared_groups(groups, rules, &own.members, &shared.groups);
         let rejection = report.rejection("GroupMember", "all");
         rejection.map(|rejection| rejection.field.clone())
@@ -91,7 +92,8 @@ fn a_group_can_require_node_agents_of_other_namespaces() {
 
 #[test]
 fn key_servers_admit_only_allowed_namespaces_even_after_the_field_is_removed() {
-    let (a, b) = (team("a"), team("b"));
+    let a = team("a");
+    let b = team("b");
     let admitted = |group: &GetVpnGroup| {
         let admitted = authorized_namespaces(group, [("data", &a), ("other", &b)]);
         admitted.map(|names| Vec::from_iter(names).join(" "))

@@ -3,10 +3,13 @@
 use std::sync::Arc;
 
 use crds::Manifests;
+use crds::policy::GroupPolicy;
 use crds::v1alpha1::MigrationStep;
 use operator_core::feed::AdmittedWorkload;
 use operator_core::objects::conditions::ConditionUpdate;
 use operator_core::pods::injection::{InjectionInputs, build_injection_allowed_condition};
+use operator_core::resources::group::validate_with_associations;
+use operator_core::resources::policy::build;
 use operator_core::workload::{Identity, Workload};
 
 /// Parses the manifests in `text`. Panics if they are invalid.
@@ -75,4 +78,13 @@ pub(crate) fn admitted(identity: Identity, group: &str, step: MigrationStep) -> 
         groups: vec![(group.to_owned(), step)],
         ..AdmittedWorkload::default()
     }
+}
+
+pub(crate) fn policy(text: &[String]) -> GroupPolicy {
+    let manifests = load(&text.concat());
+    let validated =
+        validate_with_associations(&manifests.groups[0], &manifests.security_associations)
+            .expect("served");
+    assert_eq!(validated.rejections, []);
+    build(&validated).expect("built")
 }

@@ -2,9 +2,11 @@
 
 use std::time::Duration;
 
+use crds::enrolment::{GroupReport, MemberReport};
 use crds::feed::FlowDirection::{self, Inbound, Outbound};
 use crds::feed::Treatment::{self, Encrypted, Exception, Migrating, NoRule, Outsider};
 use crds::feed::{CountedFlow, TrafficCounts};
+use crds::node_member::PodName;
 use crds::v1alpha1::GroupMember;
 use operator_core::cluster::Object;
 use operator_core::cluster::counts::{Counted, record};
@@ -15,7 +17,7 @@ use operator_core::traffic::verdict::Answer::{No, Unknown, Yes};
 use operator_core::traffic::verdict::{Judgement, Reason, judge};
 use serde_json::{Value, json};
 
-use crate::index::{Change, Cluster, group_member, parse, pod};
+use crate::index::{Change, Cluster, group_member, node, parse, pod};
 
 struct Leader {
     cluster: Cluster,
@@ -49,8 +51,11 @@ impl Leader {
             pod["metadata"]["labels"]["getvpn.dev/inject"] = json!("disabled");
         });
         assert_eq!(leader.judge(0).answer, Unknown);
-        assert!(leader.send(3, "node-1", |_| ()) && leader.send(4, "node-1", |_| ()));
-        assert_eq!(leader.judge(1).answer, Yes);
+        // The first counts come in the second in which the period begins.
+        for expected in [Unknown, Yes] {
+            assert!(leader.send(3, "node-1", |_| ()) && leader.send(4, "node-1", |_| ()));
+            assert_eq!(leader.judge(1).answer, expected);
+        }
         leader
     }
 
@@ -78,16 +83,8 @@ impl Leader {
     }
 
     fn judge(&mut self, seconds_later: u64) -> Judgement {
-        self.cluster.now.since_epoch += Duration::from_secs(seconds_later);
-        let inputs = MemberInputs {
-            member: &self.member,
-            topic: None,
-            registered: None,
-            quota_conflict: None,
-            is_certified: false,
-            joined: &[],
-            peers: &[],
-        };
+        self.cluster.advance(seconds_later);
+        let inputs = MemberInputs::new(&self.member);
         let plan = plan_member(&self.cluster.view(), &inputs, &mut self.ledgers);
         self.member.status = Some(plan.status);
         judge([&self.member], self.cluster.now.seconds())
@@ -119,6 +116,111 @@ fn only_plaintext_within_the_scope_is_a_no() {
         assert_eq!(exclusions.len(), 1 + usize::from(is_multicast));
         assert!(exclusions.contains(&"pods of shop that opted out: web-5".to_owned()));
     }
+}
+
+#[test]
+fn plaintext_with_a_pod_whose_group_member_is_seen_late_is_a_no() {
+    for (created, expected) in [("1970-01-01T00:00:00Z", No), ("1970-03-11T10:40:10Z", Yes)] {
+        let mut leader = Leader::new();
+        leader.apply(6, |pod| {
+            to_outsider(pod);
+            pod["metadata"]["labels"] = json!({ "app": "db" });
+        });
+        assert_eq!(leader.count(flow(Outsider, Outbound, "10.1.0.6", 6)).answer, Yes);
+        let mut late = group_member(|_| ());
+        late["metadata"]["name"] = json!("db");
+        late["metadata"]["creationTimestamp"] = json!(created);
+        late["spec"]["podSelector"]["matchLabels"]["app"] = json!("db");
+        leader.cluster.apply(Object::Member(parse(late)));
+        assert_eq!(leader.judge(10).answer, expected, "created at {created}");
+    }
+}
+
+#[test]
+fn a_yes_does_not_cover_the_time_without_a_status() {
+    let mut leader = Leader::new();
+    leader.member.status = None;
+    leader.judge(30);
+    leader.send(3, "node-1", |_| ());
+    leader.send(4, "node-1", |_| ());
+    let judgement = leader.judge(0);
+    let since = judgement.since_time.map(|time| time.0.as_second());
+    assert_eq!(since, Some(leader.cluster.now.seconds()));
+}
+
+#[test]
+fn a_yes_does_not_cover_the_time_before_a_running_pod_began_to_count() {
+    let mut leader = Leader::new();
+    leader.apply(6, |_| ());
+    leader.judge(20);
+    for host in [3, 4, 6] {
+        leader.send(host, "node-1", |_| ());
+    }
+    let first_counts = leader.cluster.now.seconds();
+    let judgement = leader.judge(1);
+    assert_eq!(judgement.since_time.map(|time| time.0.as_second()), Some(first_counts));
+}
+
+#[test]
+fn last_counts_from_before_a_pod_rejoined_do_not_cover_its_end() {
+    let mut leader = Leader::new();
+    leader.send(4, "node-1", |counts| counts.is_last = true);
+    for _ in 0..4 {
+        leader.send(3, "node-1", |_| ());
+        leader.judge(30);
+    }
+    leader.apply(4, |pod| pod["metadata"]["deletionTimestamp"] = json!("1970-03-11T10:42:00Z"));
+    assert_eq!(leader.judge(1).answer, Unknown);
+}
+
+#[test]
+fn a_pod_without_an_address_may_run_if_its_node_is_not_ready() {
+    let mut leader = Leader::new();
+    leader.apply(6, |pod| {
+        to_outsider(pod);
+        pod["status"] = json!({ "phase": "Pending" });
+    });
+    assert_eq!(leader.judge(1).answer, Yes);
+    leader.cluster.apply(node(|node| node["status"]["conditions"][0]["status"] = json!("Unknown")));
+    assert_eq!(leader.judge(1).answer, Unknown);
+}
+
+#[test]
+fn the_pods_of_a_group_member_that_has_left_are_named() {
+    let leader = Leader::new();
+    let mut left: GroupMember =
+        parse(group_member(|member| member["metadata"]["name"] = json!("db")));
+    left.status = parse(json!({ "leaving": "Left" }));
+    let judgement = judge([&leader.member, &left], leader.cluster.now.seconds());
+    assert!(judgement.exclusions.contains("pods of GroupMember shop/db, which has left the group"));
+}
+
+#[test]
+fn a_yes_does_not_cover_the_time_in_which_a_member_failed_open() {
+    let mut leader = Leader::new();
+    let pod = PodName { namespace: "shop".into(), name: "web-4".into(), uid: "4".into() };
+    leader.cluster.advance(20);
+    // The operator sees both reports before it next decides.
+    for exposed in [true, false] {
+        let groups = vec![GroupReport { exposed, ..GroupReport::default() }];
+        leader.cluster.report(&pod, MemberReport { groups, ..MemberReport::default() });
+    }
+    let registered = leader.cluster.now.seconds();
+    assert_eq!(leader.judge(1).answer, Unknown);
+    leader.send(3, "node-1", |_| ());
+    leader.send(4, "node-1", |_| ());
+    let judgement = leader.judge(1);
+    assert_eq!(judgement.answer, Yes);
+    assert_eq!(judgement.since_time.map(|time| time.0.as_second()), Some(registered));
+}
+
+#[test]
+fn plaintext_with_a_pod_that_is_seen_late_is_a_no() {
+    let mut leader = Leader::new();
+    assert_eq!(leader.count(flow(Outsider, Outbound, "10.1.0.6", 6)).answer, Yes);
+    leader.apply(6, |_| ());
+    let judgement = leader.judge(10);
+    assert!(judgement.reasons[0].message.contains("plaintext with shop/web-6"), "{judgement:?}");
 }
 
 #[test]

@@ -2,7 +2,6 @@
 
 use std::collections::BTreeMap;
 
-use crate::support::{group, injection_allowed, load, member};
 use crds::admin::status::{ServerRole, ServerStatus};
 use crds::enrolment::MemberReport;
 use crds::v1alpha1::{GetVpnGroupStatus, GroupMemberStatus};
@@ -13,11 +12,13 @@ use operator_core::key_server::status::{
     self as group_status, CONDITION_MEMBERS_NEWER_THAN_KEY_SERVERS, CONDITION_ORPHANED_PODS,
     GroupStatusInputs, KeyServerSetInfo, MemberCounts,
 };
-use operator_core::objects::conditions::{find_condition, time_from_millis};
-use operator_core::resources::group_member::pods::MemberPod;
-use operator_core::resources::group_member::status::{
-    self as member_status, CONDITION_SIDECAR_TOO_OLD,
-};
+use operator_core::member_status::{self as member_status, CONDITION_SIDECAR_TOO_OLD};
+use operator_core::objects::conditions::find_condition;
+use operator_core::workload::Workload;
+
+use crate::group_status::status_inputs;
+use crate::member_status::{member_inputs, pod};
+use crate::support::{group, load, member};
 
 fn server(ordinal: usize, version: &str) -> (usize, ServerStatus) {
     let status = ServerStatus {
@@ -58,16 +59,6 @@ fn group_status_with_members(servers: &[&str], members: MemberCounts) -> GetVpnG
         ..ObservedKeyServers::default()
     };
     group_status::compute_status(&GroupStatusInputs {
-        group: &objects.groups[0],
-        previous: None,
-        now: time_from_millis(0).expect("a time"),
-        paused: false,
-        group_rejections: &[],
-        rejections: &[],
-        warnings: &[],
-        policy: None,
-        policy_active: None,
-        policy_rejection: None,
         host: Some(KeyServerSetInfo {
             group: "voice",
             replicas: servers.len(),
@@ -77,12 +68,7 @@ fn group_status_with_members(servers: &[&str], members: MemberCounts) -> GetVpnG
             queried: true,
         }),
         members,
-        failure: None,
-        transient_error: None,
-        signing_key_error: None,
-        evicted: None,
-        pod_selectors: BTreeMap::new(),
-        handled_rekey_request: None,
+        ..status_inputs(&objects.groups[0], &observed)
     })
 }
 
@@ -102,34 +88,19 @@ fn member_status_for_versions(
             (format!("uid-{name}"), report)
         })
         .collect();
-    let pods: Vec<MemberPod> = pods
+    let pods: Vec<Workload> = pods
         .iter()
-        .map(|(name, _)| MemberPod {
-            is_adopted: false,
-            name: (*name).to_owned(),
-            uid: format!("uid-{name}"),
-            address: None,
-            node: None,
-            ready: true,
-            on_node: false,
-            sidecar_image: Some("sidecar:1".to_owned()),
-            waiting_reason: None,
-            no_tun_device: false,
-            created: None,
-            runs_to_completion: false,
+        .map(|(name, _)| {
+            let mut pod = pod(1);
+            pod.identity.name = (*name).to_owned();
+            pod.identity.uid = format!("uid-{name}");
+            pod
         })
         .collect();
     member_status::compute_status(&member_status::MemberStatusInputs {
-        member: &objects.members[0],
-        now: time_from_millis(0).expect("a time"),
-        rejection: None,
-        group: Some(&objects.groups[0]),
         pods: &pods,
-        without_sidecar: &[],
-        registered: None,
         reports: &reports,
-        sidecar_image: "sidecar:1",
-        injection: injection_allowed(),
+        ..member_inputs(&objects)
     })
 }
 

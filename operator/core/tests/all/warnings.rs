@@ -1,17 +1,16 @@
 //! Tests policy warnings and the number of SAs that a policy uses.
 
-use crate::support::{association, group, load, member, permit};
+use crate::support::{association, group, load, member, permit, policy};
 use crds::policy::{AntiReplay, Encapsulation, EspEncryption, GroupPolicy};
 use crds::v1alpha1::SecurityAssociationStatus;
+use operator_core::member_status::policy_coverage::{UncoveredPod, find_uncovered_pods};
 use operator_core::objects::conditions::{find_condition, time_from_millis};
 use operator_core::pods::presets::{MemberEnvironment, flows_allowed_before_registration};
 use operator_core::resources::association::{AssociationOutcome, CONDITION_ACCEPTED, build_status};
 use operator_core::resources::group::validate_with_associations;
-use operator_core::resources::group_member::policy_coverage::{
-    PodAddresses, UncoveredPod, find_uncovered_pods,
-};
 use operator_core::resources::namespace;
 use operator_core::resources::policy::{build, compute_revision_hash, summarize};
+use operator_core::workload::Workload;
 
 /// Returns the warnings for a group whose only SecurityAssociation has `rules`.
 fn warnings(rules: &[&str]) -> Vec<String> {
@@ -22,15 +21,6 @@ fn warnings(rules: &[&str]) -> Vec<String> {
             .expect("served");
     let messages = validated.warnings.iter();
     messages.map(|(_, message)| message.clone()).collect()
-}
-
-fn policy(text: &[String]) -> GroupPolicy {
-    let manifests = load(&text.concat());
-    let validated =
-        validate_with_associations(&manifests.groups[0], &manifests.security_associations)
-            .expect("served");
-    assert_eq!(validated.rejections, []);
-    build(&validated).expect("built")
 }
 
 fn policy_with_rules(rules: &[&str]) -> GroupPolicy {
@@ -136,7 +126,8 @@ fn a_hundred_permits_make_two_hundred_sas() {
             .map(|index| permit(&format!("r{index}"), &format!("10.3.{index}.0/24")))
             .collect()
     };
-    let (low, high) = (permits(0), permits(100));
+    let low = permits(0);
+    let high = permits(100);
     let refs = |rules: &[String]| -> Vec<String> { rules.to_vec() };
     let object = |name: &str, order, rules: &[String]| {
         let rules: Vec<&str> = rules.iter().map(String::as_str).collect();
@@ -164,7 +155,8 @@ fn bypass_of_one_member_does_not_affect_other_members() {
     // `evaluate` returns the group's policy revision and each member's fail-close exemptions.
     let evaluate = |text: &[String]| {
         let manifests = load(&text.concat());
-        let (groups, associations) = (&manifests.groups, &manifests.security_associations);
+        let groups = &manifests.groups;
+        let associations = &manifests.security_associations;
         let report = namespace::validate_resources(groups, associations, &manifests.members);
         let group_policy = build(report.group("voice").expect("served")).expect("built");
         let members = manifests.members.iter();
@@ -208,15 +200,15 @@ fn uncovered_names(
 ) -> Vec<String> {
     let text = [group("voice", 1, group_spec), association("own", "voice", 1, rules, "")];
     let objects = load(&member("phones", "voice", member_spec));
-    let pod_addresses: Vec<PodAddresses> = pods
+    let pod_addresses: Vec<Workload> = pods
         .iter()
         .zip('a'..)
-        .map(|(addresses, name)| PodAddresses {
-            pod: name.to_string(),
-            addresses: addresses
-                .iter()
-                .map(|address| address.parse().expect("an address"))
-                .collect(),
+        .map(|(addresses, name)| {
+            let mut pod = Workload::default();
+            pod.identity.name = name.to_string();
+            pod.identity.addresses =
+                addresses.iter().map(|address| address.parse().expect("an address")).collect();
+            pod
         })
         .collect();
     let policy = policy(&text);

@@ -1,108 +1,30 @@
-//! Backs up the list of evicted members, which are banned from registering again.
-//!
-//! The backup is in the group's status. The operator reapplies it if all key servers lose their
-//! state or are restored from snapshots.
+//! Lists and evicts members, as `operator_core::cluster::group::evictions` decides.
+
+use std::collections::BTreeSet;
+use std::sync::Arc;
 
 use crds::admin::client::ClientError;
 use crds::admin::error::ErrorCode;
-use crds::admin::request::EvictRequest;
-use crds::admin::status::GroupStatus;
+use crds::admin::request::{AdmitRequest, EvictRequest, EvictTogetherRequest};
+use crds::admin::status::{GroupStatus, MemberRow};
 use crds::v1alpha1::EvictedStatus;
-use operator_core::resources::host;
+use operator_core::cluster::group::evictions::{is_disallowed, plan_link_evictions};
+use operator_core::cluster::groups::RegisteredMembers;
+use operator_core::link::key_servers::Access;
 
 use super::admin_sync::PrimaryKeyServerSession;
 use crate::error::{AdminResultExt as _, Error};
-use crate::host_records;
-
-/// Maximum number of evicted (banned) members that a group's status lists.
-const MAX_EVICTED_IDENTITIES: usize = 1_000;
-/// Maximum length of a member identity in a group's status, in bytes.
-const MAX_IDENTITY_LEN: usize = 1_024;
-
-/// Returns whether the key servers may have lost their list of evicted (banned) members. `recorded`
-/// is the backup of that list in the group's status.
-///
-/// The caller must not restore the backup unless this returns `true`. The backup may still list
-/// members that were deliberately readmitted, and restoring it would ban them again.
-fn may_have_lost_evictions(
-    recorded: &EvictedStatus,
-    cluster_id: &str,
-    group_status: &GroupStatus,
-) -> bool {
-    recorded.formation != cluster_id
-        || recorded.epoch.is_some_and(|epoch| Ok(epoch) != i64::try_from(group_status.epoch))
-        || recorded.key_generation > i64::try_from(group_status.generation).ok()
-}
 
 impl PrimaryKeyServerSession<'_> {
-    /// Returns whether the group has identities to evict if its key servers start empty.
-    pub(super) fn has_evictions(&self) -> bool {
-        let status = self.group.status.as_ref();
-        let recorded = status.and_then(|status| status.evicted.as_ref());
-        let hosts = self.state.context.cache.list_hosts(self.group);
-        recorded.is_some_and(|recorded| !recorded.identities.is_empty())
-            || (hosts.iter()).any(|object| host::retired_names(object).into_iter().next().is_some())
-    }
-
-    /// Restores the list of evicted members from the group's status if the key servers may have
-    /// lost that list. `cluster_id` is the ID of the current Raft cluster.
-    pub(super) async fn restore_evictions(
-        &self,
-        cluster_id: Option<&str>,
-        group_status: &GroupStatus,
-    ) -> Result<(), Error> {
-        let status = self.group.status.as_ref();
-        let recorded = status.and_then(|it| it.evicted.as_ref());
-        let (Some(recorded), Some(cluster_id)) = (recorded, cluster_id) else {
-            return Ok(());
-        };
-        if !may_have_lost_evictions(recorded, cluster_id, group_status)
-            || recorded.identities.is_empty()
-        {
-            return Ok(());
-        }
-        for member in recorded.identities.iter().cloned() {
-            let evicted = self.client.evict(self.name, &EvictRequest { member }).await;
-            evicted.admin_context("restore evictions")?;
-        }
-        tracing::info!(
-            group = self.name,
-            members = recorded.identities.len(),
-            "the key servers may have lost their state; reapplied the recorded evictions"
-        );
-        Ok(())
-    }
-
-    /// Evicts the hosts whose GroupMember is deleted or has a new token, and removes their records.
-    pub(super) async fn evict_retired_hosts(&mut self) -> Result<(), Error> {
-        let context = &self.state.context;
-        for object in context.cache.list_hosts(self.group) {
-            for name in host::retired_names(&object) {
-                let member = format!("FQDN:{}", name.identity());
-                tracing::info!(group = self.name, member, "evicting a removed host");
-                let evicted = self.client.evict(self.name, &EvictRequest { member }).await;
-                evicted.admin_context("evict a removed host")?;
-                self.group_state.last_member_listing = None;
-            }
-            host_records::forget_retired(context, &object).await?;
-        }
-        Ok(())
-    }
-
-    /// Fetches the list of evicted (banned) members from the key servers. `cluster_id` identifies
-    /// their Raft cluster. Returns `None` if their version does not support the request.
+    /// Returns `None` if the key servers are too old to list their evicted members.
     pub(super) async fn list_evicted_members(
         &mut self,
-        cluster_id: Option<String>,
-        group_status: &GroupStatus,
+        formation: &str,
+        status: &GroupStatus,
     ) -> Result<Option<EvictedStatus>, Error> {
-        let Some(cluster_id) = cluster_id else {
-            return Ok(None);
-        };
-        if let Some(recorded) = self.group_state.evicted.as_ref()
-            && !may_have_lost_evictions(recorded, &cluster_id, group_status)
-        {
-            return Ok(self.group_state.evicted.clone());
+        let memory = &mut self.group_state.memory;
+        if let Some(current) = memory.current_evictions(formation, status) {
+            return Ok(Some(current));
         }
         let listed = match self.client.evicted(self.name).await {
             Err(ClientError::Refused { body, .. }) if body.code == ErrorCode::BadRequest => {
@@ -111,15 +33,94 @@ impl PrimaryKeyServerSession<'_> {
             other => other.admin_context("list evicted members")?,
         };
         let identities = listed.into_iter().map(|identity| identity.exact);
-        self.group_state.evicted = Some(EvictedStatus {
-            formation: cluster_id,
-            epoch: i64::try_from(group_status.epoch).ok(),
-            key_generation: i64::try_from(group_status.generation).ok(),
-            identities: identities
-                .filter(|identity| identity.len() <= MAX_IDENTITY_LEN)
-                .take(MAX_EVICTED_IDENTITIES)
-                .collect(),
-        });
-        Ok(self.group_state.evicted.clone())
+        Ok(Some(memory.record_evictions(formation, status, identities)))
+    }
+
+    /// Makes the key servers of a link follow the evictions of both sites' groups.
+    pub(super) async fn follow_evictions(
+        &mut self,
+        access: &Access,
+        rows: &RegisteredMembers,
+    ) -> Result<(), Error> {
+        let listed = self.client.evicted(self.name).await.admin_context("list evicted members")?;
+        let banned = listed.into_iter().map(|identity| identity.exact).collect();
+        let plan = plan_link_evictions(access, &banned, rows);
+        for member in plan.evict {
+            tracing::info!(group = self.name, member, "evicting a member from a link");
+            let evicted = self.client.evict(self.name, &EvictRequest { member }).await;
+            evicted.admin_context("evict a member from a link")?;
+            self.group_state.memory.expire_member_list();
+        }
+        for member in plan.admit {
+            let admitted = self.client.admit(self.name, &AdmitRequest { member }).await;
+            admitted.admin_context("admit a member to a link")?;
+            self.group_state.memory.expire_member_list();
+        }
+        Ok(())
+    }
+
+    /// Evicts the members outside `allowed_namespaces` and returns the remaining members.
+    ///
+    /// Eviction normally also bans a member from registering again. If `policy_active` is true, the
+    /// key servers' policy already denies the member's namespace, so this function leaves no ban.
+    /// The member can then rejoin as soon as its namespace is allowed again.
+    pub(super) async fn evict_disallowed_members(
+        &mut self,
+        mut rows: Arc<RegisteredMembers>,
+        allowed_namespaces: &BTreeSet<String>,
+        policy_active: bool,
+    ) -> Result<Arc<RegisteredMembers>, Error> {
+        let disallowed = rows.iter().filter(|(name, _)| is_disallowed(name, allowed_namespaces));
+        let disallowed: Vec<&MemberRow> = disallowed.map(|(_, row)| row).collect();
+        if disallowed.is_empty() {
+            return Ok(rows);
+        }
+        self.group_state.memory.expire_member_list();
+        for batch in disallowed.chunks(1 + EvictTogetherRequest::MAX_OTHERS) {
+            if policy_active && self.evict_members_in_one_rekey(batch).await? {
+                continue;
+            }
+            for row in batch {
+                let member = row.registration_id.clone();
+                let evicted = self.client.evict(self.name, &EvictRequest { member }).await;
+                evicted.admin_context("evict a member whose namespace is not allowed")?;
+                if policy_active {
+                    self.remove_from_eviction_list(row).await?;
+                }
+            }
+        }
+        tracing::info!(
+            namespace = self.namespace,
+            group = self.name,
+            members = disallowed.len(),
+            "evicted the members of namespaces that the group no longer allows"
+        );
+        Arc::make_mut(&mut rows).retain(|name, _| !is_disallowed(name, allowed_namespaces));
+        Ok(rows)
+    }
+
+    /// Evicts several members with a single rekey. Returns `false` if the key server version does
+    /// not support this.
+    async fn evict_members_in_one_rekey(&self, rows: &[&MemberRow]) -> Result<bool, Error> {
+        let Some((first, others)) = rows.split_first() else {
+            return Ok(true);
+        };
+        let request = EvictTogetherRequest {
+            member: first.registration_id.clone(),
+            others: others.iter().map(|it| it.registration_id.clone()).collect(),
+        };
+        match self.client.evict_together(self.name, &request).await {
+            Err(ClientError::Refused { body, .. }) if body.code == ErrorCode::BadRequest => {
+                return Ok(false);
+            }
+            result => result.admin_context("evict members whose namespace is not allowed")?,
+        };
+        self.remove_from_eviction_list(first).await.map(|()| true)
+    }
+
+    async fn remove_from_eviction_list(&self, row: &MemberRow) -> Result<(), Error> {
+        let member = row.identity.clone();
+        let admitted = self.client.admit(self.name, &AdmitRequest { member }).await;
+        admitted.admin_context("remove a member from the list of evicted members")
     }
 }

@@ -3,6 +3,7 @@
 
 mod recovery;
 
+use std::pin::pin;
 use std::time::Duration;
 
 use crds::v1alpha1::{GetVpnGroup, StorageType};
@@ -10,6 +11,7 @@ use k8s_openapi::api::apps::v1::StatefulSet;
 use k8s_openapi::api::core::v1::{PersistentVolumeClaim, Pod};
 use kube::api::DeleteParams;
 use kube::{Api, Client, ResourceExt};
+use operator_core::cluster::group::KeyServerSet;
 use operator_core::cluster::links::find_access;
 use operator_core::key_server::build::{
     self, build_objects, with_existing_volume_claim_templates, with_replicas,
@@ -20,8 +22,9 @@ use operator_core::key_server::ownership::{ConflictingObject, is_key_server_pvc}
 use operator_core::key_server::rollout::{
     RolloutGoal, RolloutPlan, RolloutStep, WaitReason, plan_rollout,
 };
-use operator_core::key_server::status::was_bootstrapped;
+use operator_core::key_server::status::{CONDITION_KEY_SERVERS_AVAILABLE, was_bootstrapped};
 use operator_core::key_server::storage::{self, VolumeExpansionStep};
+use operator_core::objects::conditions::is_condition_true;
 use operator_core::objects::fingerprint;
 use operator_core::objects::names;
 use serde_json::json;
@@ -46,19 +49,16 @@ const FAST_SECRET_CHECK_INTERVAL: Duration = Duration::from_secs(5);
 /// Maximum wait for a Raft leader election. After this time, the operator assumes that the key
 /// servers cannot elect a leader.
 const LEADERLESS_TIMEOUT: Duration = Duration::from_secs(60);
+/// How long key servers that just had a primary may be without one before the status says so.
+const ELECTION_GRACE: Duration = Duration::from_secs(10);
+const ELECTION_POLL_INTERVAL: Duration = Duration::from_millis(500);
 
 /// The observed state of a group's key servers and the progress of their rollout.
 #[derive(Default)]
 pub(super) struct KeyServerSetState {
-    pub(super) observed: ObservedKeyServers,
+    pub(super) set: KeyServerSet,
     /// Admin API client; `None` until the group's CAs exist.
     pub(super) client: Option<KeyServerClient>,
-    /// The current rollout step; `None` if the key servers belong to another group.
-    pub(super) step: Option<RolloutStep>,
-    /// Names of the PVCs whose volumes are still being expanded.
-    pub(super) expanding_claims: Vec<String>,
-    /// Warnings about unsafe key server settings, as `(object name, message)`.
-    pub(super) admission_warnings: Vec<(String, String)>,
 }
 
 /// Fetches the current state of a group's key servers. `host` names the group that owns them.
@@ -66,15 +66,46 @@ pub(super) struct KeyServerSetState {
 /// Writes the results to `set_state`, which keeps partial results on error.
 pub(super) async fn fetch_key_server_state(
     state: &ControllerState,
-    namespace: &str,
+    group: &GetVpnGroup,
     host: &str,
     set_state: &mut KeyServerSetState,
 ) -> Result<(), Error> {
-    set_state.observed = fetch::cached_key_servers(&state.context.cache, namespace, host);
-    let admin_client = state.key_servers.client_for_group(namespace, host).await?;
-    set_state.observed.servers = admin_client.fetch_statuses(&set_state.observed.pods).await;
+    let namespace = group.namespace().unwrap_or_default();
+    let cached = || fetch::cached_key_servers(&state.context.cache, &namespace, host);
+    set_state.set.observed = cached();
+    let admin_client = state.key_servers.client_for_group(&namespace, host).await?;
+    let observe = || async {
+        let mut observed = cached();
+        observed.servers = admin_client.fetch_statuses(&observed.pods).await;
+        observed
+    };
+    set_state.set.observed = observe_past_election(group, observe).await;
+    set_state.set.is_queried = true;
     set_state.client = Some(admin_client);
     Ok(())
+}
+
+/// Observes again while a primary that the status still names is missing. An election, a transfer
+/// of leadership or one slow answer is not a lost quorum.
+async fn observe_past_election<F: Future<Output = ObservedKeyServers>>(
+    group: &GetVpnGroup,
+    observe: impl Fn() -> F,
+) -> ObservedKeyServers {
+    let had_primary = group.status.as_ref().is_some_and(|status| {
+        is_condition_true(&status.conditions, CONDITION_KEY_SERVERS_AVAILABLE)
+    });
+    let mut grace = pin!(tokio::time::sleep(ELECTION_GRACE));
+    loop {
+        let observed = observe().await;
+        if !had_primary || observed.primary().is_some() {
+            return observed;
+        }
+        tokio::select! {
+            biased;
+            () = &mut grace => return observed,
+            () = tokio::time::sleep(ELECTION_POLL_INTERVAL) => {}
+        }
+    }
 }
 
 /// Performs one rollout step on a group's key servers.
@@ -89,52 +120,54 @@ pub(super) async fn reconcile(
     set_state: &mut KeyServerSetState,
     group_state: &mut CachedGroupState,
 ) -> Result<(), KeyServerSetError> {
-    let (namespace, group) = (owner.namespace().unwrap_or_default(), owner.name_any());
-    (state.admission.check_namespace(owner)).map_err(KeyServerSetError::Rejected)?;
+    let namespace = owner.namespace().unwrap_or_default();
+    let group = owner.name_any();
+    state.admission.check_namespace(owner).map_err(KeyServerSetError::Rejected)?;
     // Fetch the key servers' state first, so that a later failure does not block the status update
     // or the policy push.
-    let observe_result = fetch_key_server_state(state, &namespace, &group, set_state).await;
+    let observe_result = fetch_key_server_state(state, owner, &group, set_state).await;
     let mut inputs = KeyServerInputs::new(owner, sharing_groups, &state.defaults)
         .map_err(KeyServerSetError::Rejected)?;
-    if let Some(access) = (state.context.cache.index).read(|view| find_access(view, owner)) {
+    if let Some(access) = state.context.cache.index.read(|view| find_access(view, owner)) {
         inputs.linked_cas = access.ca_bundle;
     }
     // The CRD of an earlier release removes the field, but a StatefulSet cannot gain claims.
-    if (set_state.observed.set.as_ref()).is_some_and(|set| set.storage_size.is_none()) {
+    if set_state.set.observed.set.as_ref().is_some_and(|set| set.storage_size.is_none()) {
         inputs.key_servers.storage.kind = Some(StorageType::EmptyDir);
     }
     if paused {
         return observe_result.map_err(KeyServerSetError::Failed);
     }
-    set_state.admission_warnings =
+    set_state.set.admission_warnings =
         admission::check_key_server_restrictions(state, owner, &inputs).await?;
-    let all_ready = set_state.observed.ready_count() >= inputs.replicas;
+    let all_ready = set_state.set.observed.ready_count() >= inputs.replicas;
     let check_interval = match (all_ready, inputs.ca_secrets.is_empty()) {
         (false, _) => FAST_SECRET_CHECK_INTERVAL,
         (true, false) => CA_SECRET_CHECK_INTERVAL,
         (true, true) => SECRET_CHECK_INTERVAL,
     };
     let mut conflicts =
-        reconcile_secrets(state, &inputs, &set_state.observed, check_interval, group_state).await?;
+        reconcile_secrets(state, &inputs, &set_state.set.observed, check_interval, group_state)
+            .await?;
     let objects = build_objects(&inputs);
     apply_supporting_objects(state, &objects, &mut conflicts).await?;
     if observe_result.is_err() {
         // Query the key servers again. For a new group, the first attempt fails because the group's
         // CAs do not exist yet.
-        fetch_key_server_state(state, &namespace, &group, set_state).await?;
+        fetch_key_server_state(state, owner, &group, set_state).await?;
     }
     if !conflicts.iter().all(ConflictingObject::affects_only_optional_object) {
         // Do not apply the StatefulSet if an unrelated object has taken a name that the key servers
         // need. New pods would use that object. Running key servers are unaffected.
         return Err(Error::NameConflict(conflicts).into());
     }
-    let mut goal = build_rollout_goal(owner, &inputs, &set_state.observed, group_state);
+    let mut goal = build_rollout_goal(owner, &inputs, &set_state.set.observed, group_state);
     if inputs.key_servers.storage.is_empty_dir() {
         recovery::recover_lost_majority(state, &inputs, &goal, set_state).await?;
     }
     goal.retained_replicas =
-        count_retained_volumes(state, owner, &goal, &set_state.observed).await?;
-    let mut next = plan_rollout(&group, &goal, &set_state.observed);
+        count_retained_volumes(state, owner, &goal, &set_state.set.observed).await?;
+    let mut next = plan_rollout(&group, &goal, &set_state.set.observed);
     if is_disruptive_rollout_step(&next.step) {
         // Recompute the rollout step with fresh data from the API server. A stale cache must never
         // cause the removal of a key server.
@@ -143,12 +176,12 @@ pub(super) async fn reconcile(
         if let Some(admin_client) = &set_state.client {
             fresh.servers = admin_client.fetch_statuses(&fresh.pods).await;
         }
-        set_state.observed = fresh;
+        set_state.set.observed = fresh;
         goal.retained_replicas =
-            count_retained_volumes(state, owner, &goal, &set_state.observed).await?;
-        next = plan_rollout(&group, &goal, &set_state.observed);
+            count_retained_volumes(state, owner, &goal, &set_state.set.observed).await?;
+        next = plan_rollout(&group, &goal, &set_state.set.observed);
     }
-    set_state.step = Some(next.step.clone());
+    set_state.set.step = Some(next.step.clone());
     let expand_result = match plan_volume_expansion(
         &state.context.client,
         &inputs,
@@ -160,8 +193,8 @@ pub(super) async fn reconcile(
         VolumeExpansionStep::Done | VolumeExpansionStep::Wait => Ok(()),
         VolumeExpansionStep::Expand(claims) => expand_volumes(state, &inputs, &claims).await,
         VolumeExpansionStep::Recreate if next.replicas == inputs.replicas => {
-            set_state.step = Some(RolloutStep::Wait(WaitReason::StatefulSet));
-            let set = set_state.observed.set.as_ref();
+            set_state.set.step = Some(RolloutStep::Wait(WaitReason::StatefulSet));
+            let set = set_state.set.observed.set.as_ref();
             let uid = set.map(|set| set.uid.clone()).unwrap_or_default();
             return delete_stateful_set_keeping_pods(state, &inputs, uid)
                 .await
@@ -280,7 +313,8 @@ async fn count_retained_volumes(
         // left them behind. Newer volumes hold no Raft state yet.
         _ => host.creation_timestamp(),
     };
-    let (namespace, group) = (host.namespace().unwrap_or_default(), host.name_any());
+    let namespace = host.namespace().unwrap_or_default();
+    let group = host.name_any();
     let client = &state.context.client;
     fetch::infer_replicas_from_volumes(client, &namespace, &group, created_before.as_ref()).await
 }
@@ -302,7 +336,7 @@ async fn plan_volume_expansion(
     group_state: &mut CachedGroupState,
 ) -> Result<VolumeExpansionStep, Error> {
     let size = &inputs.key_servers.storage.size;
-    let set = set_state.observed.set.as_ref();
+    let set = set_state.set.observed.set.as_ref();
     let Some(set) = set.filter(|set| set.storage_size.is_some()) else {
         return Ok(VolumeExpansionStep::Done);
     };
@@ -318,7 +352,7 @@ async fn plan_volume_expansion(
     if step == VolumeExpansionStep::Done {
         group_state.verified_storage = desired;
     } else {
-        set_state.expanding_claims =
+        set_state.set.expanding_claims =
             storage::find_undersized_claims(size, &claims).map(str::to_owned).collect();
     }
     Ok(step)
@@ -329,7 +363,8 @@ async fn expand_volumes(
     inputs: &KeyServerInputs,
     claims: &[String],
 ) -> Result<(), Error> {
-    let (namespace, size) = (&inputs.namespace, &inputs.key_servers.storage.size);
+    let namespace = &inputs.namespace;
+    let size = &inputs.key_servers.storage.size;
     let api: Api<PersistentVolumeClaim> = Api::namespaced(state.context.client.clone(), namespace);
     for name in claims {
         let operation = || format!("{PVC_EXPANSION_ERROR_PREFIX} {namespace}/{name} to {size}");
@@ -356,7 +391,8 @@ async fn delete_stateful_set_keeping_pods(
     inputs: &KeyServerInputs,
     uid: String,
 ) -> Result<(), Error> {
-    let (namespace, name) = (&inputs.namespace, names::key_server_set_name(&inputs.group));
+    let namespace = &inputs.namespace;
+    let name = names::key_server_set_name(&inputs.group);
     let api: Api<StatefulSet> = Api::namespaced(state.context.client.clone(), namespace);
     let deleted = kube_requests::delete(&api, &name, Some(uid), DeleteParams::orphan()).await;
     deleted.api_context(|| format!("delete StatefulSet {namespace}/{name} to recreate it"))
@@ -381,7 +417,8 @@ async fn apply_stateful_set(
     let current_replicas = usize::try_from(replicas.unwrap_or(0)).unwrap_or(0);
     // Before scaling up, check that unrelated PVCs do not already use the new PVC names. A key
     // server would mount such a PVC, and Kubernetes would later delete the PVC with the key server.
-    let (client, new_ordinals) = (&state.context.client, current_replicas..next.replicas);
+    let client = &state.context.client;
+    let new_ordinals = current_replicas..next.replicas;
     fetch::check_pvc_ownership(client, &inputs.namespace, &inputs.group, new_ordinals).await?;
     let desired = with_replicas(desired, next.replicas);
     let existing = existing.as_deref().map(|set| &set.metadata);
@@ -400,14 +437,15 @@ async fn execute_rollout_step(
         RolloutStep::Remove(_) => "Remove",
         RolloutStep::Replace { .. } => "Replace",
     };
-    let (namespace, group) = (&inputs.namespace, &inputs.group);
+    let namespace = &inputs.namespace;
+    let group = &inputs.group;
     tracing::info!(namespace, group, ?step, "rolling out key servers");
     match step {
         RolloutStep::Done | RolloutStep::Wait(_) => {}
         RolloutStep::TransferLeadership(_) | RolloutStep::Remove(_) => {
             let admin_client = set_state.client.as_ref();
             let Some((_, client)) =
-                admin_client.and_then(|it| it.client_for_primary(&set_state.observed))
+                admin_client.and_then(|it| it.client_for_primary(&set_state.set.observed))
             else {
                 return Ok(());
             };

@@ -1,14 +1,12 @@
 //! Creates and deletes the groups of a group's links, and reads the certificates that they need.
 
-use std::borrow::Cow;
 use std::collections::BTreeSet;
 
-use crds::policy::GroupPolicy;
-use crds::v1alpha1::{GetVpnGroup, LinkStatus, SecurityAssociation};
+use crds::v1alpha1::{GetVpnGroup, SecurityAssociation};
 use kube::api::{DeleteParams, Patch, PatchParams, PostParams};
 use kube::{Api, ResourceExt};
 use operator_core::cluster::links::LinkCertificates;
-use operator_core::link::key_servers::{Access, build_association, build_group, list_served};
+use operator_core::link::key_servers::{build_association, build_group, list_served};
 use operator_core::link::{self, LINK_OF_LABEL, validation};
 use operator_core::objects::conditions::{CONDITION_READY, is_condition_true};
 use operator_core::objects::{fingerprint, labels};
@@ -20,32 +18,14 @@ use crate::error::{Error, KubeResultExt as _};
 /// Annotation of a link's group with the hash of its manifest.
 const HASH_ANNOTATION: &str = "getvpn.dev/link-hash";
 
-/// Limits the policy of a link's group to the link's members. It has none until they are known.
-pub(super) fn restrict_policy<'a>(
-    group: &GetVpnGroup,
-    policy: Option<Cow<'a, GroupPolicy>>,
-    access: Option<&Access>,
-) -> Option<Cow<'a, GroupPolicy>> {
-    let mut policy = policy?;
-    match access {
-        Some(access) => access.restrict(&mut policy.to_mut().authorization),
-        None if link::is_link_group(group) => return None,
-        None => {}
-    }
-    Some(policy)
-}
-
-pub(super) fn is_changing(link: &LinkStatus) -> bool {
-    [link::REASON_MIGRATING, link::REASON_REMOVING].contains(&&*link.reason)
-}
-
 /// Adds to `certificates` even if a later step fails.
 pub(super) async fn reconcile(
     context: &Context,
     parent: &GetVpnGroup,
     certificates: &mut LinkCertificates,
 ) -> Result<(), Error> {
-    let (namespace, parent_name) = (parent.namespace().unwrap_or_default(), parent.name_any());
+    let namespace = parent.namespace().unwrap_or_default();
+    let parent_name = parent.name_any();
     if validation::check_group(parent, &context.arguments.namespace).is_err() {
         return Ok(());
     }
@@ -54,9 +34,9 @@ pub(super) async fn reconcile(
         group.metadata.namespace == parent.metadata.namespace
             && labels::get(&group.metadata, LINK_OF_LABEL) == Some(&parent_name)
     };
-    for site in BTreeSet::from_iter(link::list(parent).iter().map(|link| &link.site.name)) {
+    for site in link::list(parent).iter().map(|link| &link.site.name).collect::<BTreeSet<_>>() {
         let ca = context.ca_store.site_ca(parent, site).await?;
-        (certificates.sites).push((site.clone(), ca.certificate().to_owned()));
+        certificates.sites.push((site.clone(), ca.certificate().to_owned()));
     }
     for link in list_served(parent) {
         let name = link::group_name(link);
@@ -95,10 +75,10 @@ pub(super) async fn reconcile(
         }
     }
     // A link that has lost its status finds its key servers again.
-    let declared = (parent.spec.site.iter()).flat_map(|site| {
-        (parent.spec.links.iter()).map(|entry| link::name_group(&site.name, &entry.name))
+    let declared = parent.spec.site.iter().flat_map(|site| {
+        parent.spec.links.iter().map(|entry| link::name_group(&site.name, &entry.name))
     });
-    let needed = Vec::from_iter(link::list(parent).iter().map(link::group_name).chain(declared));
+    let needed: Vec<_> = link::list(parent).iter().map(link::group_name).chain(declared).collect();
     for group in context.cache.groups.list(is_own) {
         let name = group.name_any();
         if !needed.contains(&name) && group.metadata.deletion_timestamp.is_none() {
@@ -114,7 +94,8 @@ pub(super) async fn reconcile(
 }
 
 async fn ensure_association(context: &Context, group: &GetVpnGroup) -> Result<(), Error> {
-    let (namespace, name) = (group.namespace().unwrap_or_default(), group.name_any());
+    let namespace = group.namespace().unwrap_or_default();
+    let name = group.name_any();
     if context.cache.associations.get(&namespace, &name).is_some() {
         return Ok(());
     }
@@ -122,7 +103,8 @@ async fn ensure_association(context: &Context, group: &GetVpnGroup) -> Result<()
     let api = Api::<SecurityAssociation>::namespaced(context.client.clone(), &namespace);
     match api.create(&PostParams::default(), &association).await {
         Err(kube::Error::Api(status)) if status.code == 409 => Ok(()),
-        created => (created.map(drop))
+        created => created
+            .map(drop)
             .api_context(|| format!("create SecurityAssociation {namespace}/{name}")),
     }
 }

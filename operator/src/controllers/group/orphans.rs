@@ -10,6 +10,7 @@ use crds::admin::request::DepartedRequest;
 use futures::future::join_all;
 use k8s_openapi::api::core::v1::Pod;
 use kube::Api;
+use operator_core::cluster::groups::RegisteredMembers;
 use operator_core::resources::group_member::orphans::find_orphaned_members;
 use operator_core::resources::group_member::pods::is_former_member;
 use operator_core::resources::group_sharing::{
@@ -18,7 +19,6 @@ use operator_core::resources::group_sharing::{
 
 use super::admin_sync::PrimaryKeyServerSession;
 use crate::controllers::shared_state::ControllerState;
-use operator_core::cluster::groups::RegisteredMembers;
 
 /// Maximum number of pod lookups per namespace in one reconcile. The remaining pods are checked in
 /// the next reconcile.
@@ -32,7 +32,8 @@ impl PrimaryKeyServerSession<'_> {
         &mut self,
         rows: Arc<RegisteredMembers>,
     ) -> Arc<RegisteredMembers> {
-        let (namespace, group) = (self.namespace, self.name);
+        let namespace = self.namespace;
+        let group = self.name;
         let mut namespaces = BTreeSet::from([namespace]);
         if was_ever_shared_across_namespaces(self.group) {
             let member_namespaces = rows.keys().filter_map(|name| namespace_of_member(name));
@@ -47,7 +48,7 @@ impl PrimaryKeyServerSession<'_> {
                     self.state,
                     namespace,
                     &rows,
-                    &self.group_state.pod_identities,
+                    &self.group_state.memory.pod_identities,
                 )
                 .await,
             );
@@ -74,7 +75,7 @@ impl PrimaryKeyServerSession<'_> {
         );
         // Invalidate the cached member list. Since the list was fetched, a new pod may have
         // registered under the name of a terminated pod.
-        self.group_state.last_member_listing = None;
+        self.group_state.memory.expire_member_list();
         let mut remaining = Arc::unwrap_or_clone(rows);
         remaining.retain(|_, row| !registration_ids.contains(&row.registration_id));
         Arc::new(remaining)
@@ -93,7 +94,7 @@ async fn find_members_without_pods(
     let candidates = cache.index.read(|view| {
         find_orphaned_members(rows, namespace, seen, |name| {
             let member = cache.members.get(namespace, name);
-            (view.pod(namespace, name)).is_some_and(|pod| pod.pod.is_some() && !pod.is_finished)
+            view.pod(namespace, name).is_some_and(|pod| pod.pod.is_some() && !pod.is_finished)
                 || member.is_some_and(|member| member.spec.pod_selector.is_none())
         })
     });

@@ -1,5 +1,7 @@
 //! Tests how the group controller handles and reports name conflicts.
 
+use std::time::Duration;
+
 use clap::Parser;
 use crds::v1alpha1::GetVpnGroupStatus;
 use operator_core::objects::conditions::{CONDITION_STALLED, find_condition};

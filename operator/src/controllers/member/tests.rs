@@ -1,6 +1,6 @@
 use operator_core::cluster::ObjectKind;
+use operator_core::member_status::CONDITION_REGISTERED;
 use operator_core::objects::conditions::find_condition;
-use operator_core::resources::group_member::status::CONDITION_REGISTERED;
 use serde_json::{Value, json};
 use tokio::task::JoinSet;
 
@@ -11,7 +11,8 @@ use crate::test_support::fake_api_server::FakeApiServer;
 #[tokio::test(start_paused = true)]
 async fn status_names_only_the_pods_on_a_dead_node() {
     const PATH: &str = "/apis/getvpn.dev/v1alpha1/namespaces/wan/groupmembers/web";
-    let (server, mut tasks) = (FakeApiServer::default(), JoinSet::new());
+    let server = FakeApiServer::default();
+    let mut tasks = JoinSet::new();
     for (name, ready) in [("dead", "Unknown"), ("alive", "True")] {
         let status = json!({ "conditions": [{ "type": "Ready", "status": ready }] });
         let node = json!({ "metadata": { "name": name }, "status": status });
@@ -66,7 +67,8 @@ async fn try_plan_migration(
     lags: bool,
 ) -> Result<Value, Error> {
     const RESOURCES: &str = "/apis/getvpn.dev/v1alpha1/namespaces/wan";
-    let (server, mut tasks) = (FakeApiServer::default(), JoinSet::new());
+    let server = FakeApiServer::default();
+    let mut tasks = JoinSet::new();
     let metadata = |name: &str| json!({ "name": name, "namespace": "wan" });
     for (name, ready) in [("dead", "Unknown"), ("alive", "True")] {
         let status = json!({ "conditions": [{ "type": "Ready", "status": ready }] });
@@ -102,7 +104,10 @@ async fn try_plan_migration(
     let member = serde_json::from_value(member).expect("a GroupMember");
     let state = start_controller_state(&server, &mut tasks).await;
     if lags {
-        (state.context.cache.index)
+        state
+            .context
+            .cache
+            .index
             .update(|index| index.delete(ObjectKind::Pod, "wan", "web-0", runtime::clock::now()));
     }
     reconcile(Arc::new(member), state.clone(), Arc::new(Reader::new(&state.context.cache.index)))
@@ -131,7 +136,8 @@ async fn a_new_group_member_skips_its_migration_only_if_its_pods_encrypt() {
 
 #[tokio::test(start_paused = true)]
 async fn a_migration_waits_for_a_pod_without_a_member_on_an_unready_node() {
-    let (step, since) = ("InboundOnly", "2020-01-01T00:00:00Z");
+    let step = "InboundOnly";
+    let since = "2020-01-01T00:00:00Z";
     let status = json!({ "migration": { "step": step, "from": step, "sinceTime": since } });
     let next = plan_migration("dead", &[], json!([]), status).await;
     assert!(next["waitingFor"].to_string().contains("`web-0`"), "{next}");

@@ -43,7 +43,7 @@ async fn an_agent_is_served_only_for_the_pods_of_its_node() {
     let (server, pod) = set_up_cluster();
     let (state, _tasks) = start_state(&server).await;
     let key: PodName = pod.parse().expect("a pod");
-    let report = || (state.context.cache.index).read(|view| view.report(&key.uid).cloned());
+    let report = || state.context.cache.index.read(|view| view.report(&key.uid).cloned());
     assert_eq!(request(&state, "node-2", &pod).await.1, Err("NotItsNode".to_owned()));
     assert_eq!(report(), None);
     assert_eq!(request(&state, "node-1", &pod).await.1, Ok(()));

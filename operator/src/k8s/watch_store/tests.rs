@@ -62,7 +62,8 @@ async fn forbidden_namespace_is_unsynced_and_does_not_block_readiness() {
 
 #[tokio::test(start_paused = true)]
 async fn a_watch_resumes_soon_after_a_long_outage() {
-    let (mut tasks, start) = (JoinSet::new(), tokio::time::Instant::now());
+    let mut tasks = JoinSet::new();
+    let start = tokio::time::Instant::now();
     let outage = Duration::from_secs(301);
     let objects: WatchStore<ConfigMap> = spawn_reflectors(&[None], &mut tasks, |_, _, _| {
         let errors = stream::repeat_with(|| Err(watcher::Error::NoResourceVersion));

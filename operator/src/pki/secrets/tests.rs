@@ -9,25 +9,15 @@ use super::*;
 use crate::test_support::fake_api_server::FakeApiServer;
 use crate::test_support::fixtures::group;
 
-fn defaults() -> KeyServerDefaults {
-    KeyServerDefaults {
-        image: "keyserver".to_owned(),
-        image_pull_policy: "IfNotPresent".to_owned(),
-        image_pull_secrets: Vec::new(),
-        platform_assigns_ids: false,
-        operator_namespace: "getvpn-system".to_owned(),
-        priority_class: None,
-        traces: None,
-    }
-}
-
 #[tokio::test]
 async fn reissues_certificates_only_when_issuing_ca_changes() {
     let psk_authentication = json!({ "mode": "PreSharedKey" });
     let host = json!({ "groupID": 1, "keyServers": {}, "authentication": psk_authentication });
     let guest = json!({ "groupID": 2, "keyServersFrom": { "groupRef": { "name": "host" } } });
-    let (host, guest) = (group("host", &host), group("guest", &guest));
-    let inputs = KeyServerInputs::new(&host, &[&guest], &defaults()).expect("key servers");
+    let host = group("host", &host);
+    let guest = group("guest", &guest);
+    let inputs =
+        KeyServerInputs::new(&host, &[&guest], &KeyServerDefaults::default()).expect("key servers");
     assert_eq!(inputs.trusted_groups, ["guest"]);
     let client = FakeApiServer::default().client();
     let (metrics, _) = Metrics::new(|_| {});
@@ -56,7 +46,8 @@ async fn sealing_key_owner_follows_volume_retention() {
     for (retention, owned) in [("Delete", true), ("Retain", false), ("Delete", true)] {
         let storage = json!({ "retention": retention });
         let group = group("wan", &json!({ "groupID": 1, "keyServers": { "storage": storage } }));
-        let inputs = KeyServerInputs::new(&group, &[], &defaults()).expect("key servers");
+        let inputs =
+            KeyServerInputs::new(&group, &[], &KeyServerDefaults::default()).expect("key servers");
         secrets.ensure_volume_encryption_key(&inputs).await.expect("a sealing key");
         let key = secrets.read_secret("wan", &names::sealing_key_secret_name("wan")).await;
         let key = key.expect("the request succeeds").expect("a Secret");
@@ -78,7 +69,8 @@ async fn issues_reader_certificate_only_when_key_servers_support_readers() {
         metrics,
     );
     let group = group("wan", &json!({ "groupID": 1, "keyServers": {} }));
-    let inputs = KeyServerInputs::new(&group, &[], &defaults()).expect("key servers");
+    let inputs =
+        KeyServerInputs::new(&group, &[], &KeyServerDefaults::default()).expect("key servers");
     let subject = |name: &str| {
         let path = format!("/api/v1/namespaces/wan/secrets/{name}");
         let secret: Secret = serde_json::from_value(server.get(&path)?).expect("a Secret");

@@ -87,7 +87,8 @@ async fn is_served(
 
 #[tokio::test]
 async fn webhook_client_auth_matches_threat_model() {
-    let (trusted, other) = (generate_client_credentials(), generate_client_credentials());
+    let trusted = generate_client_credentials();
+    let other = generate_client_credentials();
     let directory = tempfile::tempdir().expect("temporary directory");
     let file = directory.path().join("ca.crt");
     std::fs::write(&file, &trusted.ca_pem).expect("written");

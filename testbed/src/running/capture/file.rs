@@ -85,7 +85,8 @@ mod tests {
         let mut file = PcapngWriter::new(&mut out, &["m-1".to_owned()]).expect("memory");
         file.write_packet(0, Duration::from_nanos(5), b"12345").expect("memory");
         file.finish().expect("memory");
-        let (mut rest, mut kinds) = (out.as_slice(), Vec::new());
+        let mut rest = out.as_slice();
+        let mut kinds = Vec::new();
         while !rest.is_empty() {
             let word = |at: usize| u32::from_le_bytes(rest[at..at + 4].try_into().expect("four"));
             let total = usize::try_from(word(4)).expect("small");

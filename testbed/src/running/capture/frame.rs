@@ -96,7 +96,8 @@ impl<'a> Packet<'a> {
 /// payload offset. Returns `None` if a header is malformed.
 fn skip_extension_headers(ip: &LaxIpv6Slice<'_>) -> Option<(IpNumber, bool, usize)> {
     use Ipv6ExtensionSlice::{Authentication, DestinationOptions, Fragment, HopByHop, Routing};
-    let (mut next, mut start) = (ip.header().next_header(), ip.header().slice().len());
+    let mut next = ip.header().next_header();
+    let mut start = ip.header().slice().len();
     for extension in ip.extensions().clone() {
         match extension {
             HopByHop(header) | Routing(header) | DestinationOptions(header) => {

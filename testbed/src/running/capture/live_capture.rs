@@ -63,6 +63,8 @@ impl<J: Send + 'static> LiveCapture<J> {
                     .map_err(LabError::wrap_syscall_error("capture packets"))?;
                 setsockopt(&socket, sockopt::ReceiveTimestampns, &true)
                     .map_err(LabError::wrap_syscall_error("enable packet timestamps"))?;
+                // Reading resets the count. The socket had the default buffer for a moment.
+                read_dropped_packet_count(&socket);
                 let socket = Arc::new(socket);
                 let _ = ready.send(Arc::clone(&socket));
                 run_capture_loop(&socket, &stopped, state, on_frame)
@@ -158,7 +160,8 @@ fn process_queued_packets<J>(
 
 /// Returns the length, the link and the arrival time of the next packet.
 fn receive(socket: &Socket, buffer: &mut [u8]) -> nix::Result<(usize, Option<LinkAddr>, Duration)> {
-    let (mut parts, mut control) = ([IoSliceMut::new(buffer)], nix::cmsg_space!(TimeSpec));
+    let mut parts = [IoSliceMut::new(buffer)];
+    let mut control = nix::cmsg_space!(TimeSpec);
     let flags = MsgFlags::empty();
     let message = recvmsg::<LinkAddr>(socket.as_raw_fd(), &mut parts, Some(&mut control), flags)?;
     let time = message.cmsgs()?.find_map(|it| match it {

@@ -45,8 +45,9 @@ pub(super) fn split_udp_gso(captured: &[u8], mut sink: impl FnMut(&[u8])) {
 /// Updates the IP and UDP length fields to match the frame's size.
 fn update_length_fields(frame: &mut [u8], udp: usize) {
     let length = |from: usize| u16::try_from(frame.len().saturating_sub(from)).unwrap_or(u16::MAX);
-    let (ipv4_total, ipv6_payload, datagram) =
-        (length(ETHERNET_HEADER_LEN), length(ETHERNET_HEADER_LEN.saturating_add(40)), length(udp));
+    let ipv4_total = length(ETHERNET_HEADER_LEN);
+    let ipv6_payload = length(ETHERNET_HEADER_LEN.saturating_add(40));
+    let datagram = length(udp);
     let is_ipv4 = frame.get(ETHERNET_HEADER_LEN).is_some_and(|first| first >> 4 == 4);
     let (offset, value) = if is_ipv4 {
         (ETHERNET_HEADER_LEN.saturating_add(2), ipv4_total)

@@ -29,7 +29,9 @@ impl Provisioner<'_> {
     /// Builds a member's configuration. All file paths point into the member's directory.
     pub(crate) fn build_member_config(&self, node: &MemberPlan) -> Result<MemberConfig, LabError> {
         let directory = self.lab.directory().join(&node.name);
-        let (mut specs, mut transit, mut groups) = (Vec::new(), Vec::new(), Vec::new());
+        let mut specs = Vec::new();
+        let mut transit = Vec::new();
+        let mut groups = Vec::new();
         for (group, resource) in &node.memberships {
             specs.push(&resource.spec);
             transit.extend(self.build_automatic_bypass_flows(node, *group, resource));
@@ -50,7 +52,8 @@ impl Provisioner<'_> {
         group: usize,
         resource: &GroupMember,
     ) -> Result<GroupConfig, LabError> {
-        let (member, spec) = (node.name.as_str(), &resource.spec);
+        let member = node.name.as_str();
+        let spec = &resource.spec;
         let plan = &self.plan.groups[group];
         let cluster = &self.plan.clusters[plan.cluster];
         let own_key_servers = plan.resource.spec.key_servers.as_ref();

@@ -15,7 +15,8 @@ impl Rig {
     /// If an election leaves the outcome unknown, the retry may cause a second rekey. Fails on
     /// timeout with the key servers' last error.
     pub fn rekey(&self, request: &RekeyRequest) -> Result<u64> {
-        let (admin, group) = (LabAdminClient::new(&self.lab.name)?, self.group());
+        let admin = LabAdminClient::new(&self.lab.name)?;
+        let group = self.group();
         Self::wait_for("the rekey to be committed", WAIT_TIMEOUT, || {
             let accepted = admin.call_primary_key_server(&self.lab, &group, async |client| {
                 client.rekey(&group, request).await
@@ -51,7 +52,8 @@ impl Rig {
     /// If an election leaves the outcome unknown, the member list shows whether the eviction
     /// succeeded. Fails on timeout with the key servers' last error.
     pub fn evict(&self, member: &str) -> Result<()> {
-        let (admin, group) = (LabAdminClient::new(&self.lab.name)?, self.group());
+        let admin = LabAdminClient::new(&self.lab.name)?;
+        let group = self.group();
         let request = EvictRequest { member: self.lab.node(member)?.identity.clone() };
         let mut requested = false;
         Self::wait_for("the eviction to be committed", WAIT_TIMEOUT, || {

@@ -45,7 +45,7 @@ impl Role {
 pub(super) fn service(role: Role) -> String {
     let ports = PORTS.iter().flat_map(|port| [*port, port + 1]);
     let ports = ports.map(|port| json!({ "name": format!("port-{port}"), "port": port }));
-    let spec = json!({ "selector": { "app": role.server() }, "ports": Vec::from_iter(ports) });
+    let spec = json!({ "selector": { "app": role.server() }, "ports": ports.collect::<Vec<_>>() });
     let metadata = json!({ "name": role.server() });
     json!({ "apiVersion": "v1", "kind": "Service", "metadata": metadata, "spec": spec }).to_string()
 }

@@ -56,12 +56,13 @@ pub(super) fn measure(
     thread::scope(|scope| {
         let client = scope.spawn(|| pair.run_in_client(&script));
         thread::sleep(Duration::from_secs(warm_up.into()) + MARGIN);
-        let (snapshot, start) = (background.snapshot(), Instant::now());
+        let snapshot = background.snapshot();
+        let start = Instant::now();
         let before = read_machine_cpu_seconds(start)?;
         thread::sleep(Duration::from_secs(seconds.into()).saturating_sub(MARGIN));
         let busy = (read_machine_cpu_seconds(start)? - before) / start.elapsed().as_secs_f64();
         let background_cpu = background.cpu_share_since(&snapshot);
-        let output = (client.join()).unwrap_or_else(|panic| std::panic::resume_unwind(panic))?;
+        let output = client.join().unwrap_or_else(|panic| std::panic::resume_unwind(panic))?;
         let rate = parse(traffic, &output);
         let rate = rate.with_context(|| format!("the measurement failed: {output}"))?;
         Ok(Measurement {

@@ -1,84 +1,132 @@
 //! Creates the Kubernetes objects for simulated nodes and pods.
 
+use std::collections::VecDeque;
 use std::net::Ipv4Addr;
+use std::ops::Range;
 use std::time::{Duration, Instant};
 
-use anyhow::{Context, Result};
+use anyhow::{Context, Result, ensure};
 use crds::node_member::{PodName, SERVICE_ACCOUNT};
 use e2e::cluster::{OPERATOR_NAMESPACE, TOOLS_IMAGE};
 use futures::{StreamExt, TryStreamExt, stream};
 use kube::Client;
-use kube::api::{ListParams, Patch, PatchParams, PostParams};
+use kube::api::{DeleteParams, ListParams, Patch, PatchParams, PostParams};
 use kube::core::Request;
 use serde_json::{Value, json};
 
 use super::TIMEOUT;
 
-pub(super) const PODS_PER_NAMESPACE: u32 = 50;
-const PODS_PER_SERVICE: u32 = 10;
-const PODS_PER_NODE: u32 = 100;
+const PODS_PER_NAMESPACE: usize = 50;
+const PODS_PER_SERVICE: usize = 3;
+const PODS_PER_NODE: usize = 100;
+pub(super) const MAX_PODS: usize = 16_000;
 pub(super) const PARALLEL_REQUESTS: usize = 8;
+/// RFC 2544 reserves these addresses for benchmarks.
+const FIRST_ADDRESS: Ipv4Addr = Ipv4Addr::new(198, 18, 0, 1);
 
 #[derive(Clone)]
 pub(super) struct SimulatedPod {
     pub(super) name: PodName,
     pub(super) address: Ipv4Addr,
     pub(super) node: usize,
-    /// The pod's index within its namespace.
-    number: u32,
+    /// The index in [`SimulatedCluster::pods`], which a successor inherits.
+    index: usize,
 }
 
+#[derive(Default)]
 pub(super) struct SimulatedCluster {
     pub(super) pods: Vec<SimulatedPod>,
     /// The service account token of each node's agent.
     pub(super) tokens: Vec<String>,
+    /// Number of pods and Services that were created after their namespace was filled.
+    additions: usize,
+    /// The addresses of replaced pods, oldest first.
+    free_addresses: VecDeque<Ipv4Addr>,
 }
 
 impl SimulatedCluster {
-    pub(super) async fn create(client: &Client, namespaces: u32) -> Result<Self> {
-        let nodes = (namespaces * PODS_PER_NAMESPACE).div_ceil(PODS_PER_NODE);
-        let tokens = stream::iter(0..nodes).map(|number| create_node(client, number));
-        let tokens = tokens.buffered(PARALLEL_REQUESTS).try_collect().await?;
-        let pods = stream::iter(0..namespaces).map(|number| fill_namespace(client, number, nodes));
-        let mut pods: Vec<SimulatedPod> = pods.buffered(PARALLEL_REQUESTS).try_concat().await?;
-        // Interleave the pods so that consecutive pods are in different namespaces.
-        pods.sort_by_key(|pod| pod.number);
-        Ok(Self { pods, tokens })
+    /// Adds nodes and namespaces, until there are `namespaces`.
+    pub(super) async fn grow(&mut self, client: &Client, namespaces: u32) -> Result<()> {
+        let namespaces = namespaces as usize;
+        let nodes = self.tokens.len()..(namespaces * PODS_PER_NAMESPACE).div_ceil(PODS_PER_NODE);
+        let tokens = stream::iter(nodes.clone()).map(|number| create_node(client, number));
+        self.tokens.extend(tokens.buffered(PARALLEL_REQUESTS).try_collect::<Vec<_>>().await?);
+        let nodes = if nodes.is_empty() { 0..self.tokens.len() } else { nodes };
+        let numbers = stream::iter(self.pods.len() / PODS_PER_NAMESPACE..namespaces);
+        let pods = numbers.map(|number| fill_namespace(client, number, &nodes));
+        self.pods.extend(pods.buffered(PARALLEL_REQUESTS).try_concat().await?);
+        Ok(())
     }
 
-    /// Returns the servers of `pod`: all pods of the next workload, and of one in another namespace.
+    pub(super) fn namespaces(&self) -> impl Iterator<Item = String> {
+        self.pods.iter().step_by(PODS_PER_NAMESPACE).map(|pod| pod.name.namespace.clone())
+    }
+
+    /// Returns the servers of `pod`: ten pods after it, and ten in another namespace.
     pub(super) fn servers_of(&self, pod: &SimulatedPod) -> Vec<Ipv4Addr> {
-        let (first, count) = (self.pods[0].address.to_bits(), self.pods.len() as u32);
-        let own = (pod.address.to_bits() - first) / PODS_PER_SERVICE;
-        let indexes = [own + 1, own / 7]
-            .into_iter()
-            .flat_map(|it| it * PODS_PER_SERVICE..(it + 1) * PODS_PER_SERVICE);
-        indexes.map(|it| Ipv4Addr::from_bits(first + it % count)).collect()
+        let first = [pod.index + 1, pod.index / 7];
+        let indexes = first.into_iter().flat_map(|first| first..first + 10);
+        indexes.map(|index| self.pods[index % self.pods.len()].address).collect()
     }
 
-    pub(super) fn pod(&self, number: u32) -> &SimulatedPod {
-        &self.pods[number as usize % self.pods.len()]
+    /// Picks a pod, and creates one to replace it. Returns both.
+    pub(super) async fn create_successor(
+        &mut self,
+        client: &Client,
+        reuses_address: bool,
+    ) -> Result<(SimulatedPod, SimulatedPod)> {
+        self.additions += 1;
+        let old = self.pods[self.additions * (PODS_PER_NAMESPACE + 1) % self.pods.len()].clone();
+        let serial = MAX_PODS + self.additions;
+        let mut new = create_pod(client, old.index, serial, old.node).await?;
+        if reuses_address {
+            new.address = self.free_addresses.pop_front().context("no address has been freed")?;
+        }
+        Ok((old, new))
+    }
+
+    /// Moves the endpoint from `old` to `new`, and deletes `old`.
+    pub(super) async fn replace(
+        &mut self,
+        client: &Client,
+        old: &SimulatedPod,
+        new: SimulatedPod,
+    ) -> Result<()> {
+        let PodName { namespace, name, .. } = &old.name;
+        let path =
+            format!("/endpoints/{}/addresses/0", old.index % PODS_PER_NAMESPACE % PODS_PER_SERVICE);
+        let patch = Patch::Merge(json!([{ "op": "replace", "path": path, "value": new.address }]));
+        let mut request = endpoint_slice_api(namespace).patch(
+            &workload(old.index),
+            &PatchParams::default(),
+            &patch,
+        )?;
+        request.headers_mut().insert("content-type", "application/json-patch+json".parse()?);
+        client.request_text(request).await?;
+        let at_once = DeleteParams::default().grace_period(0);
+        client.request_text(core_api(namespace, "pods").delete(name, &at_once)?).await?;
+        self.free_addresses.push_back(old.address);
+        self.pods[old.index] = new;
+        Ok(())
+    }
+
+    pub(super) async fn add_service(&mut self, client: &Client) -> Result<()> {
+        self.additions += 1;
+        create_service(client, &format!("extra-{}", self.additions), &self.pods[..PODS_PER_SERVICE])
+            .await
     }
 }
 
 impl SimulatedPod {
-    /// Changes the pod's phase and its endpoint, as the kubelet and the EndpointSlice controller
-    /// would.
-    pub(super) async fn set_running(&self, client: &Client, running: bool) -> Result<()> {
-        let PodName { namespace, name, .. } = &self.name;
-        let phase = if running { "Running" } else { "Succeeded" };
-        set_status(client, namespace, name, json!({ "phase": phase })).await?;
-        let (service, index) = (self.number / PODS_PER_SERVICE, self.number % PODS_PER_SERVICE);
-        let patch = json!([{ "op": "replace", "path": format!("/endpoints/{index}/conditions/ready"), "value": running }]);
-        let mut request = endpoint_slice_api(namespace).patch(
-            &format!("app-{service}"),
-            &PatchParams::default(),
-            &Patch::Merge(patch),
-        )?;
-        request.headers_mut().insert("content-type", "application/json-patch+json".parse()?);
-        client.request_text(request).await?;
-        Ok(())
+    /// Writes the pod's status, as the kubelet would.
+    pub(super) async fn set_running(&self, client: &Client) -> Result<()> {
+        let status = json!({ "phase": "Running", "podIP": self.address });
+        set_status(client, &self.name.namespace, &self.name.name, status).await
     }
+}
+
+fn workload(index: usize) -> String {
+    format!("app-{}", index % PODS_PER_NAMESPACE / PODS_PER_SERVICE)
 }
 
 fn core_api(namespace: &str, resource: &str) -> Request {
@@ -91,7 +139,7 @@ fn endpoint_slice_api(namespace: &str) -> Request {
 
 /// Retries `attempt` until it succeeds or times out, giving the controllers and the operator time
 /// to catch up.
-async fn retry<T>(attempt: impl AsyncFn() -> Result<T>) -> Result<T> {
+pub(super) async fn retry<T, F: Future<Output = Result<T>>>(attempt: impl Fn() -> F) -> Result<T> {
     let deadline = Instant::now() + TIMEOUT;
     loop {
         match attempt().await {
@@ -103,16 +151,18 @@ async fn retry<T>(attempt: impl AsyncFn() -> Result<T>) -> Result<T> {
     }
 }
 
-/// Creates an object unless it exists, and returns it.
+/// Creates an object, and returns it.
 async fn create(client: &Client, collection: Request, object: Value) -> Result<Value> {
     let name = object["metadata"]["name"].as_str().context("object has no metadata.name")?;
-    retry(async || {
-        if let Ok(existing) = client.request(collection.get(name, &Default::default())?).await {
-            return Ok(existing);
+    retry(|| async {
+        let request = collection.create(&PostParams::default(), serde_json::to_vec(&object)?)?;
+        match client.request(request).await {
+            // An earlier attempt has timed out.
+            Err(kube::Error::Api(status)) if status.is_already_exists() => {
+                Ok(client.request(collection.get(name, &Default::default())?).await?)
+            }
+            result => Ok(result?),
         }
-        Ok(client
-            .request(collection.create(&PostParams::default(), serde_json::to_vec(&object)?)?)
-            .await?)
     })
     .await
 }
@@ -129,15 +179,46 @@ async fn set_status(client: &Client, namespace: &str, pod: &str, status: Value) 
     Ok(())
 }
 
-pub(super) async fn create_protected_namespace(client: &Client, name: &str) -> Result<Value> {
-    let object =
-        json!({ "metadata": { "name": name, "labels": { "getvpn.dev/injection": "protect" } } });
-    create(client, Request::new("/api/v1/namespaces"), object).await
+pub(super) async fn create_namespace(
+    client: &Client,
+    name: &str,
+    is_protected: bool,
+) -> Result<()> {
+    let labels = is_protected.then(|| json!({ "getvpn.dev/injection": "protect" }));
+    let object = json!({ "metadata": { "name": name, "labels": labels } });
+    create(client, Request::new("/api/v1/namespaces"), object).await?;
+    if !is_protected {
+        return Ok(());
+    }
+    // Pods that come earlier would have to take part in a migration.
+    let members = Request::new(format!("/apis/getvpn.dev/v1alpha1/namespaces/{name}/groupmembers"));
+    retry(|| async {
+        let list: Value = client.request(members.list(&ListParams::default())?).await?;
+        let migration = &list["items"][0]["status"]["migration"];
+        let is_complete = migration["step"] == "Bidirectional" && migration["from"].is_null();
+        ensure!(is_complete, "the namespace {name} is not protected: {migration}");
+        Ok(())
+    })
+    .await
+}
+
+/// Creates or deletes a NetworkPolicy that admits the pods of all namespaces.
+pub(super) async fn set_policy(client: &Client, namespace: &str, is_present: bool) -> Result<()> {
+    let api =
+        Request::new(format!("/apis/networking.k8s.io/v1/namespaces/{namespace}/networkpolicies"));
+    if is_present {
+        let spec =
+            json!({ "podSelector": {}, "ingress": [{ "from": [{ "namespaceSelector": {} }] }] });
+        create(client, api, json!({ "metadata": { "name": "load" }, "spec": spec })).await?;
+    } else {
+        client.request_text(api.delete("load", &DeleteParams::default())?).await?;
+    }
+    Ok(())
 }
 
 /// Creates a node, marks its agent pod as running, and returns a service account token bound to
 /// that pod.
-async fn create_node(client: &Client, number: u32) -> Result<String> {
+async fn create_node(client: &Client, number: usize) -> Result<String> {
     let name = format!("load-{number}");
     let node = json!({
         "metadata": { "name": name, "labels": { "kubernetes.io/os": "linux" } },
@@ -145,7 +226,7 @@ async fn create_node(client: &Client, number: u32) -> Result<String> {
     });
     create(client, Request::new("/api/v1/nodes"), node).await?;
     let on_node = ListParams::default().fields(&format!("spec.nodeName={name}"));
-    let agent = retry(async || {
+    let agent = retry(|| async {
         let pods: Value =
             client.request(core_api(OPERATOR_NAMESPACE, "pods").list(&on_node)?).await?;
         Ok(pods["items"][0]["metadata"]["name"]
@@ -159,7 +240,7 @@ async fn create_node(client: &Client, number: u32) -> Result<String> {
     set_status(client, OPERATOR_NAMESPACE, &agent, status).await?;
     let bound = json!({ "apiVersion": "v1", "kind": "Pod", "name": agent });
     let body = serde_json::to_vec(
-        &json!({ "spec": { "audiences": [crds::pod::TOKEN_AUDIENCE], "boundObjectRef": bound } }),
+        &json!({ "spec": { "audiences": [crds::pod::TOKEN_AUDIENCE], "boundObjectRef": bound, "expirationSeconds": 86_400 } }),
     )?;
     let request = core_api(OPERATOR_NAMESPACE, "serviceaccounts").create_subresource(
         "token",
@@ -174,59 +255,66 @@ async fn create_node(client: &Client, number: u32) -> Result<String> {
         .to_owned())
 }
 
-async fn fill_namespace(client: &Client, index: u32, nodes: u32) -> Result<Vec<SimulatedPod>> {
-    let namespace = format!("load-{index}");
-    create_protected_namespace(client, &namespace).await?;
+async fn fill_namespace(
+    client: &Client,
+    number: usize,
+    nodes: &Range<usize>,
+) -> Result<Vec<SimulatedPod>> {
+    create_namespace(client, &format!("load-{number}"), true).await?;
     let mut pods = Vec::new();
-    for number in 0..PODS_PER_NAMESPACE {
-        let (name, node) = (format!("pod-{number}"), (index + number) % nodes);
-        let spec = json!({
-            "nodeName": format!("load-{node}"),
-            "tolerations": [{ "operator": "Exists" }],
-            "containers": [{ "name": "main", "image": TOOLS_IMAGE }],
-        });
-        // The garbage collector keeps pods whose owner is of an unknown kind.
-        let workload = format!("app-{}", number / PODS_PER_SERVICE);
-        let owner = json!({ "apiVersion": "example.com/v1", "kind": "App", "name": workload, "uid": workload, "controller": true });
-        let object = create(
-            client,
-            core_api(&namespace, "pods"),
-            json!({ "metadata": { "name": name, "ownerReferences": [owner] }, "spec": spec }),
-        )
-        .await?;
-        // RFC 2544 reserves these addresses for benchmarks.
-        let address = Ipv4Addr::from_bits(
-            Ipv4Addr::new(198, 18, 0, 1).to_bits() + index * PODS_PER_NAMESPACE + number,
-        );
-        if object["status"]["phase"] != "Running" {
-            set_status(client, &namespace, &name, json!({ "phase": "Running", "podIP": address }))
-                .await?;
-        }
-        let uid = object["metadata"]["uid"].as_str().context("pod has no UID")?.to_owned();
-        let name = PodName { namespace: namespace.clone(), name, uid };
-        pods.push(SimulatedPod { name, address, node: node as usize, number });
+    for index in number * PODS_PER_NAMESPACE..(number + 1) * PODS_PER_NAMESPACE {
+        let pod = create_pod(client, index, index, nodes.start + index % nodes.len()).await?;
+        pod.set_running(client).await?;
+        pods.push(pod);
     }
-    for (service, pods) in pods.chunks(PODS_PER_SERVICE as usize).enumerate() {
-        let name = format!("app-{service}");
-        // The last two labels make kube-proxy ignore these objects, so that it does not compete for
-        // CPU time.
-        let labels = json!({
-            "kubernetes.io/service-name": name,
-            "service.kubernetes.io/service-proxy-name": "none",
-            "service.kubernetes.io/headless": "",
-        });
-        let (metadata, ports) =
-            (json!({ "name": name, "labels": labels }), json!([{ "port": 80 }]));
-        create(
-            client,
-            core_api(&namespace, "services"),
-            json!({ "metadata": metadata, "spec": { "ports": ports } }),
-        )
-        .await?;
-        let endpoint = |pod: &SimulatedPod| json!({ "addresses": [pod.address], "nodeName": format!("load-{}", pod.node), "conditions": { "ready": true } });
-        let endpoints = Vec::from_iter(pods.iter().map(endpoint));
-        let slice = json!({ "metadata": metadata, "addressType": "IPv4", "ports": ports, "endpoints": endpoints });
-        create(client, endpoint_slice_api(&namespace), slice).await?;
+    for pods in pods.chunks(PODS_PER_SERVICE) {
+        create_service(client, &workload(pods[0].index), pods).await?;
     }
     Ok(pods)
+}
+
+/// Creates a pod whose name and address follow from `serial`.
+async fn create_pod(
+    client: &Client,
+    index: usize,
+    serial: usize,
+    node: usize,
+) -> Result<SimulatedPod> {
+    let namespace = format!("load-{}", index / PODS_PER_NAMESPACE);
+    let name = format!("pod-{serial}");
+    let spec = json!({
+        "nodeName": format!("load-{node}"),
+        "tolerations": [{ "operator": "Exists" }],
+        "automountServiceAccountToken": false,
+        "containers": [{ "name": "main", "image": TOOLS_IMAGE }],
+    });
+    // The garbage collector keeps pods whose owner is of an unknown kind.
+    let workload = workload(index);
+    let owner = json!({ "apiVersion": "example.com/v1", "kind": "App", "name": workload, "uid": workload, "controller": true });
+    let metadata =
+        json!({ "name": name, "labels": { "app": workload }, "ownerReferences": [owner] });
+    let object = json!({ "metadata": metadata, "spec": spec });
+    let object = create(client, core_api(&namespace, "pods"), object).await?;
+    let uid = object["metadata"]["uid"].as_str().context("pod has no UID")?.to_owned();
+    let address = Ipv4Addr::from_bits(FIRST_ADDRESS.to_bits() + u32::try_from(serial)?);
+    Ok(SimulatedPod { name: PodName { namespace, name, uid }, address, node, index })
+}
+
+async fn create_service(client: &Client, name: &str, pods: &[SimulatedPod]) -> Result<()> {
+    let namespace = &pods[0].name.namespace;
+    // The last two labels make kube-proxy ignore these objects, so that it does not compete for
+    // CPU time.
+    let labels = json!({
+        "kubernetes.io/service-name": name,
+        "service.kubernetes.io/service-proxy-name": "none",
+        "service.kubernetes.io/headless": "",
+    });
+    let metadata = json!({ "name": name, "labels": labels });
+    let ports = json!([{ "port": 80 }]);
+    let service = json!({ "metadata": metadata, "spec": { "ports": ports } });
+    create(client, core_api(namespace, "services"), service).await?;
+    let endpoint = |pod: &SimulatedPod| json!({ "addresses": [pod.address], "nodeName": format!("load-{}", pod.node), "conditions": { "ready": true } });
+    let endpoints: Vec<_> = pods.iter().map(endpoint).collect();
+    let slice = json!({ "metadata": metadata, "addressType": "IPv4", "ports": ports, "endpoints": endpoints });
+    create(client, endpoint_slice_api(namespace), slice).await.map(drop)
 }

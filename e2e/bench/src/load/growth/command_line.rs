@@ -61,7 +61,9 @@ ip access-list extended L
 "
     .to_owned();
     for line in 0..lines {
-        let (high, middle, low) = (line / 65_536, line / 256 % 256, line % 256);
+        let high = line / 65_536;
+        let middle = line / 256 % 256;
+        let low = line % 256;
         let _ = writeln!(text, " permit ip host 10.{high}.{middle}.{low} any");
     }
     text

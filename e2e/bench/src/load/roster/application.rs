@@ -89,7 +89,9 @@ impl<'a> Application<'a> {
                 .inspect(|capture| capture.expect_encrypted_port(MEMBERS_PORT))
         };
         let outsider = || TestPod::start(&self.outside, PodKind::Outsider, NODES[0], "true");
-        let (from, to, control) = (outsider()?, outsider()?, start()?);
+        let from = outsider()?;
+        let to = outsider()?;
+        let control = start()?;
         from.count_lost_packets(&to, MEMBERS_PORT)?;
         let found = control.finish()?.plaintext;
         println!("  control without members: {found} unencrypted");

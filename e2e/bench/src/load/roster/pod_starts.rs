@@ -66,7 +66,8 @@ impl<'a> Starts<'a> {
 
 impl fmt::Display for Starts<'_> {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let (count, lost) = (self.seconds.len(), self.lost);
+        let count = self.seconds.len();
+        let lost = self.lost;
         let median = median(&self.seconds).unwrap_or(f64::NAN);
         let longest = self.seconds.iter().copied().fold(0.0, f64::max);
         write!(
@@ -107,7 +108,8 @@ pub(super) fn reuse_address(application: &Application<'_>, count: u32) -> Result
     let mut outsiders = Starts::new(application, PodKind::Outsider, &peer);
     let capture = application.start_capture()?;
     let pool = AddressPool::open(application.cluster, NODES[0])?;
-    let (mut reserved, mut addresses) = (Vec::new(), BTreeSet::new());
+    let mut reserved = Vec::new();
+    let mut addresses = BTreeSet::new();
     for _ in 0..count.div_ceil(2) {
         for starts in [&mut members, &mut outsiders] {
             let pod = starts.start_pod(NODES[0])?;

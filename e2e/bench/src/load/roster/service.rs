@@ -48,7 +48,8 @@ fn measure(application: &Application<'_>, kind: PodKind) -> Result<()> {
         let addresses = pods.iter().map(|pod| pod.ip).chain([client.ip]);
         ClusterCapture::start(application.cluster, &*NODES).inspect(|it| it.add_members(addresses))
     };
-    let (members, outsiders) = (capture(&endpoints[..2])?, capture(&endpoints[2..])?);
+    let members = capture(&endpoints[..2])?;
+    let outsiders = capture(&endpoints[2..])?;
     api.apply(&service.to_string())?;
     let ip = &api.json(&["service", name])?["spec"]["clusterIP"];
     let address = SocketAddr::new(ip.as_str().context("no cluster IP")?.parse()?, 80);
@@ -67,7 +68,8 @@ fn measure(application: &Application<'_>, kind: PodKind) -> Result<()> {
         }
         println!("  {kind:?}, {protocol}: {CONNECTIONS} responses; by endpoint {percent:.1?} %");
     }
-    let (plaintext, esp) = (members.finish()?.plaintext, outsiders.finish()?.esp);
+    let plaintext = members.finish()?.plaintext;
+    let esp = outsiders.finish()?.esp;
     println!(
         "  {kind:?}: {plaintext} unencrypted with the first two endpoints, {esp} ESP with the others"
     );

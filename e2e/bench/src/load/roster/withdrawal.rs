@@ -15,14 +15,16 @@ use super::application::{
 const OBSERVATION_TIME: Duration = Duration::from_secs(30);
 
 pub(super) fn run(application: &Application<'_>) -> Result<()> {
-    let (cluster, web) = (application.cluster, &application.web);
+    let cluster = application.cluster;
+    let web = &application.web;
     let db = Namespace::new(cluster, "load-db")?;
     let start = |namespace, node| TestPod::start(namespace, PodKind::Node, node, "true");
     let wait_for = |condition: &str| {
         let condition = format!("--for=jsonpath={condition}");
         db.kubectl(&["wait", "groupmember/node", &condition, "--timeout=120s"])
     };
-    let (front, back) = (start(web, NODES[0])?, start(&application.api, NODES[1])?);
+    let front = start(web, NODES[0])?;
+    let back = start(&application.api, NODES[1])?;
     // Start these pods before their GroupMember exists, because the webhook would refuse them.
     let [first, second, third] = [0, 1, 0].map(|node| start(&db, NODES[node]));
     let pods = [first?, second?, third?];

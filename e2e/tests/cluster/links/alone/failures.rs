@@ -57,9 +57,10 @@ fn survive(sites: &Sites, survivor: &Site, lost: &Site) {
     for site in sites.both() {
         site.patch("securityassociation/cluster", &short_keys);
     }
-    (sites.east).patch("securityassociation/link-east-west", &short_keys);
+    sites.east.patch("securityassociation/link-east-west", &short_keys);
     sites.run("--context east rekey link-east-west -n getvpn-system");
-    let (local_server, server) = (survivor.pod(SHOP, "server"), lost.pod(SHOP, "server"));
+    let local_server = survivor.pod(SHOP, "server");
+    let server = lost.pod(SHOP, "server");
     serve_name(&local_server, survivor.name);
     serve_name(&server, lost.name);
     let (client, usual_start) = start_pod(survivor, "client");
@@ -92,7 +93,8 @@ fn survive(sites: &Sites, survivor: &Site, lost: &Site) {
         late = Some(pod);
     };
     e2e_cluster::up::reboot(&lost.cluster.paths, &lost.node.name, outage).expect("a reboot");
-    let (booted, late) = (Instant::now(), late.expect("a pod"));
+    let booted = Instant::now();
+    let late = late.expect("a pod");
     let server = lost.new_pod(SHOP, "server");
     for pod in [&client, &late] {
         pod.wait_until_it_reaches(server.address);

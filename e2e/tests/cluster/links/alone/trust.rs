@@ -43,7 +43,8 @@ fn an_evicted_pod_of_the_guest_is_cut_off_in_both_sites() {
     }
     let streams =
         [(0, 1), (1, 0)].map(|(from, to)| start_traffic(&servers[from], &servers[to], 7000));
-    let (identity, started) = ("FQDN:stolen.shop.member.getvpn", Instant::now());
+    let identity = "FQDN:stolen.shop.member.getvpn";
+    let started = Instant::now();
     sites.run(&format!("--context west -n {OPERATOR_NAMESPACE} evict cluster {identity}"));
     for server in &servers {
         let request = || stolen.request_within(server.address, Duration::from_secs(2));
@@ -68,8 +69,10 @@ fn rules_of_the_other_site_neither_stop_encryption_nor_reach_inside() {
     let sites = Sites::connect();
     let Sites { west, east, .. } = &sites;
     sites.link();
-    let (client, local) = (west.pod(SHOP, "client"), west.pod(SHOP, "server"));
-    let (remote, outsider) = (east.pod(SHOP, "server"), west.pod(OUTSIDE, "server"));
+    let client = west.pod(SHOP, "client");
+    let local = west.pod(SHOP, "server");
+    let remote = east.pod(SHOP, "server");
+    let outsider = west.pod(OUTSIDE, "server");
     let association = "securityassociation/link-east-west";
     let _restored =
         OnDrop::new(|| drop(east.kubectl(OPERATOR_NAMESPACE, &format!("delete {association}"))));
@@ -101,7 +104,8 @@ fn names_and_endpoints_outside_the_other_site_are_refused() {
     let sites = Sites::connect();
     let Sites { west, east, .. } = &sites;
     sites.link();
-    let (client, outsider) = (west.pod(SHOP, "client"), west.pod(OUTSIDE, "server"));
+    let client = west.pod(SHOP, "client");
+    let outsider = west.pod(OUTSIDE, "server");
     let servers = sites.both().map(|site| site.pod(SHOP, "server"));
     for (pod, name) in [(&servers[0], "west"), (&servers[1], "east"), (&outsider, "foreign")] {
         serve_name(pod, name);

@@ -98,8 +98,8 @@ fn sa_init_response_is_no_longer_than_request() {
         let mut pair = Pair::new(member_config(), server);
         pair.expect_registration();
         let mut packets = pair.wire.iter().filter(|packet| exchange(packet) == 34);
-        let (request, response) =
-            (packets.next().expect("a request"), packets.next().expect("a response"));
+        let request = packets.next().expect("a request");
+        let response = packets.next().expect("a response");
         assert!(response.payload.len() <= request.payload.len());
     }
 }

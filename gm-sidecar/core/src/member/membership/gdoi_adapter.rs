@@ -32,7 +32,8 @@ impl Membership {
     /// Returns the GDOI initiator configuration, or `None` if the certificate cannot be used with
     /// GDOI.
     pub(super) fn build_gdoi_config(&self, names: &GdoiIdentities) -> Option<Config> {
-        let (settings, group) = (&self.settings, names.group.clone());
+        let settings = &self.settings;
+        let group = names.group.clone();
         let mut config = match &settings.credentials {
             Credentials::PreSharedKey(key) => Config::new(key.clone_secret(), group),
             // Use 0 as a placeholder for the certificate validation time. The real Unix time is set
@@ -86,7 +87,8 @@ impl Membership {
                     InitiatorError::InvalidPolicy(_, named) => named.clone(),
                     InitiatorError::InvalidKeys(_) => offered.unwrap_or_default(),
                     _ => {
-                        let (kind, cause) = (classify_failure(&error), error.to_string());
+                        let kind = classify_failure(&error);
+                        let cause = error.to_string();
                         return self
                             .fail_registration_attempt(now, key_server, kind, cause, entropy);
                     }
@@ -178,7 +180,8 @@ impl Membership {
             Err(error) => {
                 let rejected = receiver.take_rejected_selectors();
                 self.block_gdoi_traffic(now, rejected);
-                let (label, cause) = (error.label(), error.to_string());
+                let label = error.label();
+                let cause = error.to_string();
                 self.events.push(MemberEventKind::RekeyRejected { label, cause });
                 if matches!(error, PushError::Unreadable(_) | PushError::Content(_)) {
                     self.register_with_jitter(now, RegistrationReason::UnusableRekey, entropy);
@@ -214,7 +217,7 @@ impl Membership {
             self.reset = Some(PendingReset::Gdoi { activation });
         }
         let listed = data.iter().map(|(spi, _)| Spi(spi.0));
-        let new = Vec::from_iter(listed.filter(|it| !self.keys.contains(*it)));
+        let new: Vec<_> = listed.filter(|it| !self.keys.contains(*it)).collect();
         let update = RekeyUpdate {
             message_id: push.sequence,
             gsa,
@@ -248,8 +251,8 @@ impl Membership {
     ) -> GroupSecurityAssociation {
         let group_wide = gsa.group_wide.get_or_insert_default();
         let seconds = |delay: Duration| u16::try_from(delay.as_secs()).ok();
-        let (activation, deactivation) =
-            (self.policy.activation_delay, self.policy.deactivation_delay);
+        let activation = self.policy.activation_delay;
+        let deactivation = self.policy.deactivation_delay;
         let field = &mut group_wide.activation_delay_seconds;
         *field = field.or(seconds(activation));
         let field = &mut group_wide.deactivation_delay_seconds;

@@ -34,10 +34,12 @@ impl KeepAlive {
         };
         *due = now + NAT_KEEPALIVE_INTERVAL;
         let reachable = key_servers.iter().filter(|it| it.is_ipv4() == local.is_ipv4());
-        Vec::from_iter(reachable.map(|it| Transmit {
-            local: *local,
-            remote: SocketAddr::new(it.ip(), NAT_TRAVERSAL_PORT),
-            payload: NAT_KEEPALIVE_PAYLOAD.to_vec(),
-        }))
+        reachable
+            .map(|it| Transmit {
+                local: *local,
+                remote: SocketAddr::new(it.ip(), NAT_TRAVERSAL_PORT),
+                payload: NAT_KEEPALIVE_PAYLOAD.to_vec(),
+            })
+            .collect::<Vec<_>>()
     }
 }

@@ -83,7 +83,8 @@ impl GroupClock {
     ) -> Option<(u64, Vec<u8>)> {
         let mut nonce = [0; 8];
         entropy.fill(&mut nonce);
-        let (nonce, estimate) = (u64::from_be_bytes(nonce), self.milliseconds_at(now));
+        let nonce = u64::from_be_bytes(nonce);
+        let estimate = self.milliseconds_at(now);
         Some((nonce, sa.gikev2()?.build_pseudotime_query(nonce, estimate.unwrap_or(0))?))
     }
 

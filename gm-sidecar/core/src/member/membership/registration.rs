@@ -29,7 +29,8 @@ impl Membership {
         let Some(attempt) = session.attempt.take() else {
             return;
         };
-        let (local, key_server) = (session.initiator.local_addr(), session.key_server);
+        let local = session.initiator.local_addr();
+        let key_server = session.key_server;
         self.keep_alive = KeepAlive::new(local, now);
         let validated = self.validate_registration(now, &registration, entropy);
         let (policy, senders, candidates) = match validated {

@@ -131,7 +131,7 @@ impl Membership {
             self.reset = Some(PendingReset::GIkev2);
         }
         let skipped = self.rekey_sa.has_gap_before(update.message_id) && !is_reset;
-        let listed = Vec::from_iter(update.data.iter().map(|(spi, _)| Spi(spi.0)));
+        let listed: Vec<_> = update.data.iter().map(|(spi, _)| Spi(spi.0)).collect();
         let time_before = self.clock.milliseconds_at(now);
         let age = self.apply_rekey(now, update, entropy);
         // This member may be sending with a key that the group no longer uses. It may have missed
@@ -260,7 +260,7 @@ impl Membership {
         let switch = listed.iter().map(TrafficKey::activation).min();
         let switch = switch.filter(|at| *at <= receipt + MAX_WAIT_FOR_REPLACEMENT_SA);
         let delete_at = switch.unwrap_or(receipt).max(receipt + replaced_after);
-        let installed = Vec::from_iter(listed.iter().map(TrafficKey::spi));
+        let installed: Vec<_> = listed.iter().map(TrafficKey::spi).collect();
         let named = |spi: Spi| accepted.deletes.data.iter().any(|named| named.0 == spi.0);
         // New keys go after deleted ones. A key that the rekey lists survives, unless it is named.
         self.keys.schedule_deletion(delete_at, |spi| accepted.deletes.all_data || named(spi));
@@ -299,7 +299,8 @@ impl Membership {
         error: &RekeyError,
         entropy: &mut dyn Entropy,
     ) {
-        let (label, cause) = (error.label(), error.to_string());
+        let label = error.label();
+        let cause = error.to_string();
         self.events.push(MemberEventKind::RekeyRejected { label, cause });
         match error {
             RekeyError::Excluded(_) => self.handle_exclusion(now, entropy),

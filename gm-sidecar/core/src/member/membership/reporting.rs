@@ -70,7 +70,8 @@ impl Membership {
         let until = |at: Instant| at.saturating_duration_since(now).as_secs_f64();
         let since = |at: Instant| now.saturating_duration_since(at).as_secs_f64();
         let group = self.data_plane_group();
-        let (registered, statistics) = (self.registered.as_ref(), &self.events);
+        let registered = self.registered.as_ref();
+        let statistics = &self.events;
         let admitted = self.is_registered() && self.standing == Standing::Good;
         let (failure, last_error) = statistics.last_failure.clone().unzip();
         let failure = failure.map(FailureKind::label);

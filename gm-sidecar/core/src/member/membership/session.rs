@@ -175,15 +175,16 @@ impl Membership {
                 // The key server might no longer have that IKE SA.
                 Some(attempt) if attempt.reuses_ike_sa => self.retries.connect(),
                 Some(_) => {
-                    let (kind, cause) = (classify_failure(&error), format_error_chain(&error));
+                    let kind = classify_failure(&error);
+                    let cause = format_error_chain(&error);
                     self.fail_registration_attempt(now, key_server, kind, cause, entropy);
                 }
                 None => self.handle_lost_ike_sa(now, entropy),
             },
             Event::Deleted => match self.session.take().and_then(|it| it.attempt) {
                 Some(_) => {
-                    let (kind, cause) =
-                        (FailureKind::KeyServerNotReady, "the key server deleted the IKE SA");
+                    let kind = FailureKind::KeyServerNotReady;
+                    let cause = "the key server deleted the IKE SA";
                     self.fail_registration_attempt(now, key_server, kind, cause, entropy);
                 }
                 None => self.handle_lost_ike_sa(now, entropy),
@@ -277,5 +278,5 @@ fn classify_failure(error: &InitiatorError) -> FailureKind {
 fn format_error_chain(error: &InitiatorError) -> String {
     let first: &dyn std::error::Error = error;
     let all = std::iter::successors(Some(first), |error| error.source());
-    Vec::from_iter(all.map(ToString::to_string)).join(": ")
+    all.map(ToString::to_string).collect::<Vec<_>>().join(": ")
 }

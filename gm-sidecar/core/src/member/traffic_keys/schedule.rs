@@ -77,7 +77,8 @@ pub(super) fn schedule<'a>(
     deactivation_delay: Option<Duration>,
 ) -> impl Iterator<Item = Deadlines> {
     // The first switch to any newer key, by the group and by this member.
-    let (mut group_switch, mut own_switch) = (None::<Instant>, None);
+    let mut group_switch = None::<Instant>;
+    let mut own_switch = None;
     newest_first.map(move |key| {
         let delay = deactivation_delay.filter(|_| key.announced.replaceable);
         let replaced = group_switch.zip(delay).map(|(at, delay)| at + delay);

@@ -150,7 +150,8 @@ impl World {
     }
 
     pub(super) fn deliver(&mut self, from: SocketAddr, datagram: &[u8]) {
-        let (now, local) = (self.now, member_address());
+        let now = self.now;
+        let local = member_address();
         self.member.handle_datagram(now, 0, local, from, datagram, &mut self.entropy);
     }
 

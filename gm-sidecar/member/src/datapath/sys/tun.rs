@@ -24,9 +24,10 @@ pub(in crate::datapath) fn open_tun(name: &str, queues: QueueCount) -> io::Resul
 
 fn open_queue(name: &str, flags: libc::c_int) -> io::Result<OwnedFd> {
     let mut request = build_ifreq(name)?;
-    let fd = match agent_channel::is_attached() {
-        true => agent_channel::open(&Call::OpenTun)?,
-        false => open_tun_device()?,
+    let fd = if agent_channel::is_attached() {
+        agent_channel::open(&Call::OpenTun)?
+    } else {
+        open_tun_device()?
     };
     request.ifr_ifru.ifru_flags =
         (libc::IFF_TUN | libc::IFF_NO_PI | libc::IFF_VNET_HDR | flags) as i16;

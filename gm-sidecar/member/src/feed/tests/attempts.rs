@@ -35,7 +35,8 @@ fn an_encrypted_attempt_ends_when_the_network_reports_its_host_unreachable() {
         });
         pod.set_service(Tcp, Some(SERVICE), [(address("10.1.0.77"), 53).into()]);
         let hosts = ["10.1.0.2", "10.2.0.77", "fd01::77", SERVICE];
-        let (attempts, mut errors) = (hosts.map(|host| start_attempt(host, 53)), [None; 4]);
+        let attempts = hosts.map(|host| start_attempt(host, 53));
+        let mut errors = [None; 4];
         wait_until("the attempts to end", || {
             let aborted = pod.runtime.block_on(abort_attempts_to_unreachable_hosts());
             aborted.expect("aborted");

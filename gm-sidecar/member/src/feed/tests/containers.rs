@@ -3,9 +3,10 @@
 use std::io::Read;
 use std::net::{Shutdown, SocketAddr};
 
+use gm_firewall::layout::TUN_FLOW;
+
 use super::*;
 use crate::kernel::netfilter::conntrack_table::{ConntrackTable, SocketPair};
-use crate::kernel::netfilter::layout::TUN_FLOW;
 use crate::test_support::test_netns::Namespace;
 
 fn add_container(pod: &TestPod, masqueraded: &str) -> Namespace {
@@ -48,7 +49,8 @@ fn containers_reach_members_encrypted_from_the_address_of_the_pod() {
 #[ignore = "needs root"]
 fn a_masqueraded_connection_survives_the_start_of_encryption() {
     in_new_netns(|| {
-        let (mut pod, destination) = (TestPod::start(&[]), SocketAddr::from((address(PEER), 53)));
+        let mut pod = TestPod::start(&[]);
+        let destination = SocketAddr::from((address(PEER), 53));
         let listener = pod.far_away(|| TcpListener::bind(destination)).expect("a server");
         add_container(&pod, "oifname != docker0").enter();
         let client = TcpStream::connect(destination).expect("connected");
@@ -58,10 +60,8 @@ fn a_masqueraded_connection_survives_the_start_of_encryption() {
         pod.change(|it| it.members.extend([address(PEER)]));
         // Conntrack creates no entry for a FIN.
         client.shutdown(Shutdown::Write).expect("closed");
-        let (table, reply) = (
-            ConntrackTable::tcp().expect("conntrack"),
-            SocketPair { source, destination }.reversed(),
-        );
+        let table = ConntrackTable::tcp().expect("conntrack");
+        let reply = SocketPair { source, destination }.reversed();
         wait_until("the new entry", || {
             table.get(reply).expect("read").is_some_and(|it| it.mark & TUN_FLOW != 0)
         });

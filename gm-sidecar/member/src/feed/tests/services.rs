@@ -170,3 +170,32 @@ fn an_open_flow_is_marked_before_dnat_and_still_follows_the_roster() {
         assert_eq!(send(&pod), (Encrypted, 2));
     });
 }
+
+#[test]
+#[ignore = "needs root"]
+fn a_member_knows_the_addresses_with_which_it_has_no_flow() {
+    in_new_netns(|| {
+        let mut pod = TestPod::start(&[PEER, "10.1.0.3", "10.1.0.4"]);
+        let may_have_flow =
+            |pod: &TestPod, text| pod.kernel.may_have_flow(|found| *found == address(text));
+        pod.set_service(Udp, Some(SERVICE), [(address(PEER), 53).into()]);
+        assert_eq!([SERVICE, PEER].map(|text| may_have_flow(&pod, text)), [false; 2]);
+        assert_eq!(pod.send(&socket(), SERVICE), Encrypted);
+        assert_eq!([SERVICE, PEER].map(|text| may_have_flow(&pod, text)), [true; 2]);
+
+        // The kernel's record is gone, and the flow is not.
+        pod.stop();
+        nft(&format!(
+            "delete table {}",
+            TableId::Connections.name(&pod.kernel.desired_rules().firewall.member)
+        ));
+        pod.restart(|_| ());
+        assert_eq!([PEER, "10.1.0.3"].map(|text| may_have_flow(&pod, text)), [true, false]);
+
+        for index in 0..1100_u16 {
+            let [high, low] = index.to_be_bytes();
+            let _ = socket().send_to(b"", (IpAddr::from([10, 7, high, low]), 53));
+        }
+        assert!(may_have_flow(&pod, "10.1.0.4"), "the record is incomplete");
+    });
+}

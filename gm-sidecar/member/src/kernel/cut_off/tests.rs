@@ -45,7 +45,8 @@ fn a_firewall_that_drops_all_esp_is_named_until_its_rules_change() {
         let mut pod = TestPod::start(&[PEER]);
         pod.stop();
         nft("delete table inet observer");
-        let (socket, rules) = (connect().expect("a socket"), pod.kernel.desired_rules());
+        let socket = connect().expect("a socket");
+        let rules = pod.kernel.desired_rules();
         let mut check = FirewallCheck::default();
         let mut run = || check.run(&socket, &rules.firewall).expect("checked");
         assert_eq!(run(), None);

@@ -3,10 +3,10 @@
 use std::io;
 use std::net::IpAddr;
 
-use gikev2::exchange::datagram::NAT_TRAVERSAL_PORT;
+use gm_firewall::conntrack::{ConntrackEntry, ConntrackTuple};
 use netlink_packet_core::{DefaultNla, Emitable, NLA_F_NESTED, NLM_F_ACK, NLM_F_DUMP, Nla};
 use netlink_packet_netfilter::conntrack::{
-    ConntrackAttribute, ConntrackMessage, IPTuple, ProtoTuple, Protocol, Status, Tuple,
+    ConntrackAttribute, ConntrackMessage, IPTuple, ProtoTuple, Status, Tuple,
 };
 use netlink_packet_netfilter::{NetfilterMessage, NetfilterMessageInner, NetfilterProtoFamily};
 use netlink_sys::Socket;
@@ -14,69 +14,29 @@ use netlink_sys::Socket;
 use super::{connect, send};
 use crate::kernel::netlink::receive;
 
-/// Conntrack tuple for one direction of a connection. Fields that the kernel omits are `None`.
-#[derive(Default)]
-pub(crate) struct ConntrackTuple {
-    pub(crate) protocol: Option<Protocol>,
-    pub(crate) source: Option<IpAddr>,
-    pub(crate) destination: Option<IpAddr>,
-    pub(crate) source_port: Option<u16>,
-    pub(crate) destination_port: Option<u16>,
-}
-
-#[derive(Default)]
-pub(crate) struct ConntrackEntry {
-    pub(crate) original: ConntrackTuple,
-    pub(crate) reply: ConntrackTuple,
-    pub(crate) has_seen_reply: bool,
-    pub(crate) mark: u32,
-    pub(crate) zone: u16,
-    /// The original tuple as the kernel sent it, which identifies the entry in its zone.
-    key: Vec<Tuple>,
-}
-
 /// From `linux/netfilter/nfnetlink_conntrack.h`.
 const CTA_MARK_MASK: u16 = 21;
 const CTA_ZONE: u16 = 18;
 
-impl ConntrackEntry {
-    pub(crate) fn is_masqueraded_esp(&self) -> bool {
-        self.original.destination_port == Some(NAT_TRAVERSAL_PORT)
-            && self.original.source != self.reply.destination
-    }
-}
-
-impl ConntrackTuple {
-    pub(crate) fn reversed(&self) -> Self {
-        Self {
-            protocol: self.protocol,
-            source: self.destination,
-            destination: self.source,
-            source_port: self.destination_port,
-            destination_port: self.source_port,
-        }
-    }
-
-    pub(super) fn parse(tuples: &[Tuple]) -> Self {
-        let mut parsed = Self::default();
-        for tuple in tuples {
-            match tuple {
-                Tuple::Ip(parts) => parts.iter().for_each(|part| match *part {
-                    IPTuple::SourceAddress(address) => parsed.source = Some(address),
-                    IPTuple::DestinationAddress(address) => parsed.destination = Some(address),
-                    _ => {}
-                }),
-                Tuple::Proto(parts) => parts.iter().for_each(|part| match *part {
-                    ProtoTuple::Protocol(number) => parsed.protocol = Some(number),
-                    ProtoTuple::SourcePort(port) => parsed.source_port = Some(port),
-                    ProtoTuple::DestinationPort(port) => parsed.destination_port = Some(port),
-                    _ => {}
-                }),
+pub(super) fn parse_tuple(tuples: &[Tuple]) -> ConntrackTuple {
+    let mut parsed = ConntrackTuple::default();
+    for tuple in tuples {
+        match tuple {
+            Tuple::Ip(parts) => parts.iter().for_each(|part| match *part {
+                IPTuple::SourceAddress(address) => parsed.source = Some(address),
+                IPTuple::DestinationAddress(address) => parsed.destination = Some(address),
                 _ => {}
-            }
+            }),
+            Tuple::Proto(parts) => parts.iter().for_each(|part| match *part {
+                ProtoTuple::Protocol(number) => parsed.protocol = Some(number.into()),
+                ProtoTuple::SourcePort(port) => parsed.source_port = Some(port),
+                ProtoTuple::DestinationPort(port) => parsed.destination_port = Some(port),
+                _ => {}
+            }),
+            _ => {}
         }
-        parsed
     }
+    parsed
 }
 
 /// Raises `nf_conntrack_tcp_timeout_close_wait` in this network namespace to at least `seconds`.
@@ -117,23 +77,24 @@ fn set_close_wait_timeout(seconds: u32) -> io::Result<()> {
 
 /// Deletes the matching entries and returns their number.
 pub(crate) fn delete_matching(matches: impl Fn(&ConntrackEntry) -> bool) -> io::Result<usize> {
-    change_matching(matches, ConntrackMessage::Delete)
+    change_matching(matches, |_, key| ConntrackMessage::Delete(key))
 }
 
-/// Clears `bits` in the mark of the matching entries and returns their number.
-pub(crate) fn clear_mark(
-    bits: u32,
-    matches: impl Fn(&ConntrackEntry) -> bool,
-) -> io::Result<usize> {
-    let clear = |mut key: Vec<_>| {
-        let mask = DefaultNla::new(CTA_MARK_MASK, bits.to_be_bytes().into());
+/// Clears the `bits` of each entry in its mark. Returns the number of entries that had any.
+pub(crate) fn clear_marks(bits: impl Fn(&ConntrackEntry) -> u32) -> io::Result<usize> {
+    let clear = |entry: &ConntrackEntry, mut key: Vec<_>| {
+        let mask = DefaultNla::new(CTA_MARK_MASK, bits(entry).to_be_bytes().into());
         key.extend([ConntrackAttribute::CtaMark(0), ConntrackAttribute::Other(mask)]);
         ConntrackMessage::New(key)
     };
-    change_matching(|entry| entry.mark & bits != 0 && matches(entry), clear)
+    change_matching(|entry| bits(entry) != 0, clear)
 }
 
-pub(crate) fn for_each(visit: impl FnMut(ConntrackEntry)) -> io::Result<()> {
+pub(crate) fn for_each(mut visit: impl FnMut(ConntrackEntry)) -> io::Result<()> {
+    for_each_with_key(|entry, _| visit(entry))
+}
+
+fn for_each_with_key(visit: impl FnMut(ConntrackEntry, Vec<Tuple>)) -> io::Result<()> {
     // A dump walks the hash table of the whole node, even for a namespace without entries.
     let count = std::fs::read_to_string("/proc/sys/net/netfilter/nf_conntrack_count");
     if count.is_ok_and(|count| count.trim() == "0") {
@@ -142,35 +103,40 @@ pub(crate) fn for_each(visit: impl FnMut(ConntrackEntry)) -> io::Result<()> {
     for_each_in(&connect()?, visit)
 }
 
+/// Also passes each original tuple as the kernel sent it, which identifies the entry in its zone.
 pub(super) fn for_each_in(
     socket: &Socket,
-    mut visit: impl FnMut(ConntrackEntry),
+    mut visit: impl FnMut(ConntrackEntry, Vec<Tuple>),
 ) -> io::Result<()> {
     let dump = ConntrackMessage::Get(Vec::new());
     send(socket, NetfilterProtoFamily::Unspec, dump, NLM_F_DUMP)?;
-    receive(socket, |message| parse_entry(message).into_iter().for_each(&mut visit))
+    receive(socket, |message| {
+        if let Some((entry, key)) = parse_entry(message) {
+            visit(entry, key);
+        }
+    })
 }
 
 fn change_matching(
     matches: impl Fn(&ConntrackEntry) -> bool,
-    change: impl Fn(Vec<ConntrackAttribute>) -> ConntrackMessage,
+    change: impl Fn(&ConntrackEntry, Vec<ConntrackAttribute>) -> ConntrackMessage,
 ) -> io::Result<usize> {
     let mut found = Vec::new();
-    for_each(|entry| {
+    for_each_with_key(|entry, key| {
         if matches(&entry) {
-            found.extend(entry.original.source.map(|source| (source, entry)));
+            found.extend(entry.original.source.map(|source| (source, entry, key)));
         }
     })?;
     let socket = connect()?;
     let count = found.len();
-    for (source, entry) in found {
-        let mut key = vec![ConntrackAttribute::CtaTupleOrig(entry.key)];
+    for (source, entry, key) in found {
+        let mut key = vec![ConntrackAttribute::CtaTupleOrig(key)];
         // A kernel without zones rejects the attribute.
         if entry.zone != 0 {
             let zone = DefaultNla::new(CTA_ZONE, entry.zone.to_be_bytes().into());
             key.push(ConntrackAttribute::Other(zone));
         }
-        let request = change(key);
+        let request = change(&entry, key);
         send(&socket, to_netfilter_family(source), request, NLM_F_ACK)?;
         match receive::<NetfilterMessage>(&socket, drop) {
             // Ignore `NotFound`: the conntrack entry has expired since the dump.
@@ -181,15 +147,16 @@ fn change_matching(
     Ok(count)
 }
 
-fn parse_entry(message: NetfilterMessage) -> Option<ConntrackEntry> {
+fn parse_entry(message: NetfilterMessage) -> Option<(ConntrackEntry, Vec<Tuple>)> {
     let NetfilterMessageInner::Conntrack(ConntrackMessage::New(attributes)) = message.inner else {
         return None;
     };
     let mut entry = ConntrackEntry::default();
+    let mut key = Vec::new();
     for attribute in attributes {
         match attribute {
-            ConntrackAttribute::CtaTupleOrig(tuples) => entry.key = tuples,
-            ConntrackAttribute::CtaTupleReply(it) => entry.reply = ConntrackTuple::parse(&it),
+            ConntrackAttribute::CtaTupleOrig(tuples) => key = tuples,
+            ConntrackAttribute::CtaTupleReply(it) => entry.reply = parse_tuple(&it),
             ConntrackAttribute::CtaStatus(it) => {
                 entry.has_seen_reply = it.contains(Status::SeenReply)
             }
@@ -202,8 +169,8 @@ fn parse_entry(message: NetfilterMessage) -> Option<ConntrackEntry> {
             _ => {}
         }
     }
-    entry.original = ConntrackTuple::parse(&entry.key);
-    Some(entry)
+    entry.original = parse_tuple(&key);
+    Some((entry, key))
 }
 
 pub(super) fn to_netfilter_family(address: IpAddr) -> NetfilterProtoFamily {

@@ -4,6 +4,7 @@ use std::io;
 use std::net::{IpAddr, SocketAddr};
 
 pub use gm_core::ip::flow::SocketPair;
+use gm_firewall::conntrack::{ConntrackEntry, ConntrackTuple};
 use netlink_packet_core::{DefaultNla, Emitable, NLA_F_NESTED, NLM_F_ACK, NLM_F_CREATE};
 use netlink_packet_netfilter::conntrack::{
     ConntrackAttribute as Attribute, ConntrackMessage, IPTuple, ProtoInfo, ProtoInfoTCP,
@@ -12,8 +13,7 @@ use netlink_packet_netfilter::conntrack::{
 use netlink_packet_netfilter::{NetfilterMessage, NetfilterMessageInner};
 use netlink_sys::Socket;
 
-use super::conntrack::{ConntrackEntry, ConntrackTuple, for_each_in, to_netfilter_family};
-use super::set_elements::ElementField;
+use super::conntrack::{for_each_in, parse_tuple, to_netfilter_family};
 use crate::kernel::netlink::receive;
 
 // Conntrack constants from `linux/netfilter/nfnetlink_conntrack.h` and `nf_conntrack_tcp.h`.
@@ -36,15 +36,6 @@ const ESTABLISHED_TIMEOUT_SECONDS: u32 = 5 * 24 * 3600;
 /// For UDP streams and closing TCP connections.
 const SHORT_TIMEOUT_SECONDS: u32 = 120;
 
-/// Returns the key of an outgoing connection in a set of `daddr . dport . sport`.
-pub(crate) fn set_key(pair: SocketPair) -> Vec<ElementField> {
-    vec![
-        ElementField::Address(pair.destination.ip()),
-        ElementField::Port(pair.destination.port()),
-        ElementField::Port(pair.source.port()),
-    ]
-}
-
 fn encode(pair: SocketPair, protocol: Protocol) -> Vec<Tuple> {
     vec![
         Tuple::Ip(vec![
@@ -60,7 +51,7 @@ fn encode(pair: SocketPair, protocol: Protocol) -> Vec<Tuple> {
 }
 
 fn decode(tuples: &[Tuple]) -> Option<SocketPair> {
-    socket_pair(&ConntrackTuple::parse(tuples))
+    socket_pair(&parse_tuple(tuples))
 }
 
 pub(crate) fn socket_pair(tuple: &ConntrackTuple) -> Option<SocketPair> {
@@ -91,10 +82,7 @@ impl TrackedFlow {
 
     /// Returns the addresses with which the packets of a local socket leave, after NAT.
     pub(crate) fn on_wire(&self, socket: SocketPair) -> SocketPair {
-        match self.original == socket {
-            true => self.translated,
-            false => self.original.reversed(),
-        }
+        if self.original == socket { self.translated } else { self.original.reversed() }
     }
 
     pub(crate) fn has_seen_reply(&self) -> bool {
@@ -112,7 +100,10 @@ impl TrackedFlow {
     }
 
     fn decode(attributes: Vec<Attribute>) -> Option<Self> {
-        let (mut original, mut reply, mut status, mut state) = (None, None, None, None);
+        let mut original = None;
+        let mut reply = None;
+        let mut status = None;
+        let mut state = None;
         let mut mark = 0;
         for attribute in attributes {
             match attribute {
@@ -149,12 +140,14 @@ pub struct ConntrackTable {
 
 impl ConntrackTable {
     pub fn tcp() -> io::Result<Self> {
-        let (socket, protocol) = (super::connect()?, Protocol::Tcp);
+        let socket = super::connect()?;
+        let protocol = Protocol::Tcp;
         Ok(Self { socket, protocol })
     }
 
     pub fn udp() -> io::Result<Self> {
-        let (socket, protocol) = (super::connect()?, Protocol::Udp);
+        let socket = super::connect()?;
+        let protocol = Protocol::Udp;
         Ok(Self { socket, protocol })
     }
 
@@ -164,8 +157,8 @@ impl ConntrackTable {
         matches: impl Fn(&ConntrackEntry) -> bool,
     ) -> io::Result<Vec<SocketPair>> {
         let mut found = Vec::new();
-        for_each_in(&self.socket, |entry| {
-            if entry.original.protocol == Some(self.protocol) && matches(&entry) {
+        for_each_in(&self.socket, |entry, _| {
+            if entry.original.protocol == Some(self.protocol.into()) && matches(&entry) {
                 found.extend(socket_pair(&entry.original));
             }
         })?;

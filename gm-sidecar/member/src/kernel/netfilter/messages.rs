@@ -5,9 +5,9 @@ use std::collections::BTreeMap;
 use std::convert::Infallible;
 use std::ffi::c_int;
 use std::io;
-use std::net::{IpAddr, SocketAddr};
 use std::time::Duration;
 
+use gm_firewall::nft::ListedElement;
 use netlink_packet_core::{
     NLM_F_ACK, NLM_F_DUMP, NetlinkDeserializable, NetlinkHeader, NetlinkSerializable, NlasIterator,
 };
@@ -37,42 +37,6 @@ const NFTA_SET_ELEM_EXPIRATION: u16 = 5;
 const NFTA_SET_ELEM_EXPR: u16 = 7;
 const NFTA_DATA_VALUE: u16 = 1;
 const NFTA_EXPR_DATA: u16 = 2;
-
-pub(crate) struct ListedElement {
-    pub(crate) key: Vec<u8>,
-    /// Zero for an element without a timeout.
-    pub(crate) expires_in: Duration,
-    /// Zero for an element without a counter.
-    pub(crate) bytes: u64,
-    pub(crate) packets: u64,
-}
-
-impl ListedElement {
-    pub(crate) fn address(&self) -> Option<IpAddr> {
-        parse_address(&self.key)
-    }
-
-    /// Decodes a key that has an address and a port twice.
-    pub(crate) fn socket_addresses(&self) -> Option<[SocketAddr; 2]> {
-        let parse = |bytes: &[u8]| {
-            let (address, &[high, low, _, _]) = bytes.split_last_chunk()?;
-            Some((parse_address(address)?, u16::from_be_bytes([high, low])).into())
-        };
-        let (first, second) = self.key.split_at(self.key.len() / 2);
-        Some([parse(first)?, parse(second)?])
-    }
-
-    /// Decodes a key that has an address, a protocol and a port.
-    pub(crate) fn flow(&self) -> Option<(IpAddr, u8, u16)> {
-        let (address, &[protocol, _, _, _, high, low, _, _]) = self.key.split_last_chunk()?;
-        Some((parse_address(address)?, protocol, u16::from_be_bytes([high, low])))
-    }
-}
-
-fn parse_address(bytes: &[u8]) -> Option<IpAddr> {
-    let version_4 = <[u8; 4]>::try_from(bytes).map(IpAddr::from);
-    version_4.or_else(|_| <[u8; 16]>::try_from(bytes).map(IpAddr::from)).ok()
-}
 
 pub(crate) struct Message {
     kind: c_int,
@@ -118,7 +82,8 @@ pub(crate) fn read_generation(socket: &Socket) -> io::Result<u32> {
 }
 
 fn request(socket: &Socket, kind: c_int, flags: u16) -> io::Result<Vec<Message>> {
-    let (payload, mut responses) = (vec![0; NFGENMSG_LEN], Vec::new());
+    let payload = vec![0; NFGENMSG_LEN];
+    let mut responses = Vec::new();
     netlink::send(socket, Message { kind, port: 0, payload }, flags)?;
     netlink::receive(socket, |response| responses.push(response))?;
     Ok(responses)

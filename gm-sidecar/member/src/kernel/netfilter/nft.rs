@@ -4,8 +4,9 @@ use std::io::{ErrorKind, Write};
 use std::process::{Command, ExitStatus, Output, Stdio};
 use std::sync::atomic::{AtomicBool, Ordering};
 
+use gm_firewall::nft::{Script, Table, TableName};
+
 use super::has_table;
-use super::layout::TableName;
 use super::set_elements::SetElementClient;
 
 /// Error reading or changing the firewall rules.
@@ -38,39 +39,29 @@ pub(crate) fn remove_table(table: &TableName) -> Result<(), FirewallError> {
     })
 }
 
-/// Atomically replaces a table with one that has the declarations and chains in `body`.
-pub(crate) fn replace_table(table: &TableName, body: &str) -> Result<(), FirewallError> {
-    apply_nft_script(&format!("{}table {table} {{\n{body}}}\n", format_deletion(table))).map(drop)
+/// Atomically creates or replaces a table.
+pub(crate) fn replace_table(name: &TableName, table: &Table) -> Result<(), FirewallError> {
+    replace_tables([(name, table)])
 }
 
-/// Returns commands that delete a table. They declare it first, so it need not exist.
-pub(crate) fn format_deletion(table: &TableName) -> String {
-    format!("table {table}\ndelete table {table}\n")
-}
-
-/// Returns commands that add `body` to a table that may exist.
-///
-/// Each set has a command of its own, because `nft` 0.9.8 crashes on a new set inside the block.
-pub(crate) fn format_addition(table: &TableName, body: &str) -> String {
-    let (mut script, mut block) = (format!("table {table}\n"), String::new());
-    for line in body.lines() {
-        match line.trim_start().split_once(' ') {
-            Some((kind @ ("set" | "map"), rest)) => {
-                script += &format!("add {kind} {table} {rest}\n");
-            }
-            _ => block.extend([line, "\n"]),
-        }
+pub(crate) fn replace_tables<'a>(
+    tables: impl IntoIterator<Item = (&'a TableName, &'a Table)>,
+) -> Result<(), FirewallError> {
+    let mut script = Script::default();
+    for (name, table) in tables {
+        script.delete_table(name);
+        script.create_table(name, table);
     }
-    format!("{script}table {table} {{\n{block}}}\n")
+    apply_nft_script(&script).map(drop)
 }
 
 /// Applies a script atomically. Returns the process ID of `nft`.
-pub(crate) fn apply_nft_script(script: &str) -> Result<u32, FirewallError> {
+pub(crate) fn apply_nft_script(script: &Script) -> Result<u32, FirewallError> {
     run_script(&["-f", "-"], script)
 }
 
 /// Has the kernel check a script without applying it.
-pub(crate) fn check_nft_script(script: &str) -> Result<(), FirewallError> {
+pub(crate) fn check_nft_script(script: &Script) -> Result<(), FirewallError> {
     run_script(&["--check", "-f", "-"], script).map(drop)
 }
 
@@ -81,18 +72,17 @@ pub(crate) static HAS_CRASHED: AtomicBool = AtomicBool::new(false);
 ///
 /// `nft` reads the sets of all tables before it writes anything, and version 1.0.6 crashes on those
 /// that 1.1.2 or later has created. If a script ends with `list table`, it reads only that table.
-fn run_script(arguments: &[&str], script: &str) -> Result<u32, FirewallError> {
+fn run_script(arguments: &[&str], script: &Script) -> Result<u32, FirewallError> {
     if !HAS_CRASHED.load(Ordering::Relaxed) {
-        match run(arguments, script) {
+        match run(arguments, script.text()) {
             Err(FirewallError::Crashed(_)) => HAS_CRASHED.store(true, Ordering::Relaxed),
             result => return result.map(|(id, _)| id),
         }
     }
-    let mut lines = script.lines();
-    let declared = lines.find_map(|line| line.strip_prefix("table ")?.strip_suffix(" {"));
-    let listing = declared.map_or_else(String::new, |table| format!("list table {table}\n"));
+    let listing =
+        script.first_table().map_or_else(String::new, |table| format!("list table {table}\n"));
     let arguments = [&["--terse"], arguments].concat();
-    run(&arguments, &format!("{script}\n{listing}")).map(|(id, _)| id)
+    run(&arguments, &[script.text(), "\n", &listing].concat()).map(|(id, _)| id)
 }
 
 /// Returns a line such as `nftables v1.0.6 (Lester Gooch #5)`.

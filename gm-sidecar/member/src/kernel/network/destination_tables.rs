@@ -56,8 +56,8 @@ impl RoutingPlan {
     ) -> Self {
         let first = tunnel_table.saturating_add(2 + parity as u32);
         let mut tables = (first..).step_by(2);
-        let (list, by_source) =
-            (std::mem::take(&mut self.rules), std::mem::take(&mut self.by_source));
+        let list = std::mem::take(&mut self.rules);
+        let by_source = std::mem::take(&mut self.by_source);
         let mut compacted = Vec::new();
         for family in [Family::V4, Family::V6] {
             let mut compact_family = |list: &[RoutingRule]| {

@@ -3,11 +3,11 @@
 use std::net::IpAddr;
 
 use gm_core::sad::GsoLimit;
+use gm_firewall::rules::firewall::UplinkAddresses;
 
 use super::host_routes::HostRule;
 use super::routing_plan::{NextHop, RouteKind};
 use super::{NetworkError, RoutingInputs, RoutingManager, StackedDevices, interface_address};
-use crate::kernel::nftables::firewall::UplinkAddresses;
 
 /// Smallest route MTU that is considered when computing the TUN device's MTU.
 ///

@@ -9,10 +9,10 @@ use std::net::{Ipv4Addr, Ipv6Addr};
 use std::ops::RangeInclusive;
 
 use gm_core::ip::Family;
+use gm_firewall::layout::Mark;
 use ipnet::{IpNet, Ipv4Net, Ipv6Net};
 
 use super::routing_plan::{MAIN_TABLE_ID, RoutingRule};
-use crate::kernel::netfilter::layout::Mark;
 
 /// Joins two lists of routing rules, adding `goto` rules that send each packet to one of them.
 ///

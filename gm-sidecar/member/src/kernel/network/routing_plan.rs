@@ -20,13 +20,13 @@ use gm_core::ip::{Family, IPV4_MULTICAST};
 use gm_core::member::flow::ANY_PORT;
 use gm_core::member::traffic_plan::TrafficPlan;
 use gm_core::spd::Selector;
+use gm_firewall::layout::Mark;
+use gm_firewall::rules::firewall::{UplinkAddresses, needs_fragment_marking};
 use ipnet::{IpNet, Ipv4Net, Ipv6Net};
 
 use super::egress_map::EgressMap;
 use super::host_routes::HostRule;
 pub(super) use super::host_routes::MAIN_TABLE_ID;
-use crate::kernel::netfilter::layout::Mark;
-use crate::kernel::nftables::firewall::{UplinkAddresses, needs_fragment_marking};
 
 pub(super) const LOCAL_TABLE_ID: u32 = 255;
 

@@ -28,7 +28,8 @@ pub(super) fn build_source_address_map(
         .collect();
     routes.sort_unstable();
     routes.dedup_by_key(|(network, ..)| *network);
-    let (mut enclosing, mut sources) = (Vec::<(IpNet, IpAddr)>::new(), Vec::new());
+    let mut enclosing = Vec::<(IpNet, IpAddr)>::new();
+    let mut sources = Vec::new();
     for (network, _, source) in routes {
         while enclosing.pop_if(|(outer, _)| !outer.contains(&network)).is_some() {}
         if enclosing.last().is_none_or(|(_, outer)| *outer != source) {
@@ -56,7 +57,7 @@ pub(super) fn set_preferred_sources(
     let by_destination: HashMap<(u32, IpNet), &Route> =
         routes.iter().map(|route| ((route.table, route.destination), route)).collect();
     let mut subnets = Vec::new();
-    for table in BTreeSet::from_iter(routes.iter().map(|route| route.table)) {
+    for table in routes.iter().map(|route| route.table).collect::<BTreeSet<_>>() {
         for &destination in sources.keys() {
             let enclosing =
                 supernets(destination).find_map(|network| by_destination.get(&(table, network)));

@@ -46,7 +46,7 @@ impl StackedDevices {
     /// Returns the devices that the firewall must cover.
     pub fn names(&self) -> Vec<String> {
         let replacing = self.replacing.iter().map(|(_, upper)| upper);
-        let names = BTreeSet::from_iter(self.inheriting.iter().chain(replacing));
+        let names: BTreeSet<_> = self.inheriting.iter().chain(replacing).collect();
         // `nft` has no escapes, but a wildcard covers a name with a special character.
         let to_pattern = |name: &String| match name.split_once(['"', '*', '\\']) {
             Some((start, _)) => format!("{start}*"),
@@ -82,7 +82,8 @@ fn find_replacing_devices(
     };
     let mut found = Vec::new();
     for lower in links.iter().filter(is_protected) {
-        let (mut tops, mut next) = (Vec::new(), upper_devices(links, with_addresses, lower));
+        let mut tops = Vec::new();
+        let mut next = upper_devices(links, with_addresses, lower);
         // Walk up to the topmost devices. The loop terminates, because the kernel forbids cycles in
         // a device stack.
         while let Some(link) = next.pop() {

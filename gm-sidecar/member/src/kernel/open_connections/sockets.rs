@@ -25,14 +25,25 @@ pub(crate) struct TcpSockets {
     /// pod's end.
     pub(crate) open: BTreeSet<SocketPair>,
     /// Connections that both ends have closed, which may still retransmit data.
-    pub(super) closing: Vec<SocketPair>,
+    pub(crate) closing: Vec<SocketPair>,
     /// The ports on which the pod listens.
     pub(super) listening: BTreeSet<u16>,
 }
 
 impl TcpSockets {
+    /// Leaves `listening` empty if the pod has never had a connection.
     pub(crate) fn list() -> io::Result<Self> {
-        let (socket, mut sockets) = (netlink::connect(NETLINK_SOCK_DIAG)?, Self::default());
+        let counters = fs::read_to_string("/proc/thread-self/net/snmp");
+        if counters.is_ok_and(|text| has_never_connected(&text)) {
+            return Ok(Self::default());
+        }
+        Self::dump()
+    }
+
+    /// The kernel walks the sockets of the whole node for this.
+    pub(crate) fn dump() -> io::Result<Self> {
+        let socket = netlink::connect(NETLINK_SOCK_DIAG)?;
+        let mut sockets = Self::default();
         let states = StateFlags::LISTEN
             | StateFlags::ESTABLISHED
             | StateFlags::LAST_ACK
@@ -46,7 +57,8 @@ impl TcpSockets {
 
     fn add_socket(&mut self, header: &InetResponseHeader) {
         let pair = to_pair(&header.socket_id);
-        let (source, destination) = (pair.source.ip(), pair.destination.ip());
+        let source = pair.source.ip();
+        let destination = pair.destination.ip();
         if header.state == TCP_LISTEN {
             self.listening.insert(pair.source.port());
         } else if matches!(header.state, TCP_LAST_ACK | TCP_CLOSING) {
@@ -55,6 +67,16 @@ impl TcpSockets {
             self.open.insert(pair);
         }
     }
+}
+
+/// Reads the TCP counters of `/proc/net/snmp`, which include IPv6.
+fn has_never_connected(snmp: &str) -> bool {
+    let mut lines = snmp.lines().filter(|line| line.starts_with("Tcp:")).map(str::split_whitespace);
+    let (Some(names), Some(values)) = (lines.next(), lines.next()) else {
+        return false;
+    };
+    let counters: Vec<_> = names.zip(values).collect();
+    ["ActiveOpens", "PassiveOpens", "CurrEstab"].iter().all(|name| counters.contains(&(name, "0")))
 }
 
 /// Lists the connection attempts that have sent their last SYN, and only wait for their timeout.
@@ -66,7 +88,8 @@ pub(crate) fn list_exhausted_attempts() -> io::Result<BTreeSet<SocketPair>> {
     // Kernels before 6.5 have no linear timeouts.
     let limit = read("tcp_syn_retries").unwrap_or(u16::MAX);
     let limit = limit.saturating_add(read("tcp_syn_linear_timeouts").unwrap_or(0));
-    let (socket, mut attempts) = (netlink::connect(NETLINK_SOCK_DIAG)?, BTreeSet::new());
+    let socket = netlink::connect(NETLINK_SOCK_DIAG)?;
+    let mut attempts = BTreeSet::new();
     for_each(&socket, StateFlags::SYN_SENT, |it| {
         if matches!(it.timer, Some(Timer::Retransmit(_, count)) if u16::from(count) >= limit) {
             attempts.insert(to_pair(&it.socket_id));
@@ -77,7 +100,8 @@ pub(crate) fn list_exhausted_attempts() -> io::Result<BTreeSet<SocketPair>> {
 
 /// Fails the selected connection attempts with `ECONNABORTED`. Needs `CONFIG_INET_DIAG_DESTROY`.
 pub(crate) fn abort_attempts(is_selected: impl Fn(SocketPair) -> bool) -> io::Result<()> {
-    let (socket, mut attempts) = (netlink::connect(NETLINK_SOCK_DIAG)?, Vec::new());
+    let socket = netlink::connect(NETLINK_SOCK_DIAG)?;
+    let mut attempts = Vec::new();
     for_each(&socket, StateFlags::SYN_SENT, |it| attempts.push(it))?;
     attempts.retain(|it| is_selected(to_pair(&it.socket_id)));
     for attempt in attempts {

@@ -10,9 +10,8 @@ use socket2::{Domain, SockRef, Socket, Type};
 
 use super::*;
 use crate::kernel::install_table;
-use crate::kernel::netfilter::nft::apply_nft_script;
 use crate::test_support::rules::ruleset;
-use crate::test_support::test_netns::{Namespace, in_new_netns, ip};
+use crate::test_support::test_netns::{Namespace, in_new_netns, ip, nft};
 
 /// Test addresses for one IP version: client prefix, server prefix, prefix length and Service IP.
 type Addresses = (&'static str, &'static str, &'static str, &'static str);
@@ -74,22 +73,20 @@ fn join_and_leave((clients, servers, length, service): Addresses) {
     let service = SocketAddr::new(service.parse().expect("an address"), 80);
     let address =
         |prefix: &str, last: u8| format!("{prefix}{last}").parse::<IpAddr>().expect("an address");
-    let header = family_keywords(Family::from_address(service.ip())).0;
+    let header = if service.is_ipv4() { "ip" } else { "ip6" };
     let translate = |hook: &str| {
         let rule = format!(
             "{header} daddr {} dnat to numgen random mod 2 map {{ 0: {servers}2, 1: {servers}3 }}",
             service.ip()
         );
-        apply_nft_script(&format!(
+        nft(&format!(
             "table {header} proxy {{ chain c {{ type nat hook {hook} priority -100; {rule}; }}; }}"
-        ))
-        .expect("committed");
+        ));
     };
     let filter = |name: &str, hook: &str, rule: &str| {
-        apply_nft_script(&format!(
+        nft(&format!(
             "table inet {name} {{ chain c {{ type filter hook {hook} priority raw; {rule}; }}; }}"
-        ))
-        .expect("committed");
+        ));
     };
     node.enter();
     translate("prerouting");
@@ -134,7 +131,8 @@ fn join_and_leave((clients, servers, length, service): Addresses) {
     exchange(&connections, 1);
     // The pod keeps the conntrack entries of closed connections for a while.
     connections.drain(connections.len() - 2..).for_each(|(client, _)| reset(client));
-    let (own, services) = ([2, 3].map(|last| address(clients, last)), [service].into());
+    let own = [2, 3].map(|last| address(clients, last));
+    let services = [service].into();
     // While the node's entry exists, it changes the source port of a flow to the same endpoint.
     let keeps_port = |it| Some(echo(it, service, &echoes).1) == it.local_addr().ok();
     assert!(left_behind.each_ref().map(keeps_port).contains(&false));
@@ -163,11 +161,10 @@ fn join_and_leave((clients, servers, length, service): Addresses) {
     node.enter();
     filter("encrypted", "prerouting", "notrack");
     (0..16).for_each(|_| exchange(&connections, 16 << 10));
-    apply_nft_script("delete table inet encrypted").expect("committed");
+    nft("delete table inet encrypted");
 
     client.enter();
-    apply_nft_script(&format!("delete table {header} proxy; delete table inet no_new"))
-        .expect("committed");
+    nft(&format!("delete table {header} proxy; delete table inet no_new"));
     stop_connection_tracking("pod").expect("released");
     exchange(&connections, 1);
     for (client, _) in connections {

@@ -5,14 +5,15 @@ use std::io;
 use std::net::{IpAddr, SocketAddr};
 use std::time::Duration;
 
-use gm_core::ip::Family;
-use netlink_packet_netfilter::conntrack::Protocol;
+use gm_core::ip::protocol;
+use gm_firewall::conntrack::ConntrackEntry;
+use gm_firewall::layout::{DRAINING_FLOWS_TABLE, DRAINING_ZONE};
+use gm_firewall::nft::TableName;
+use gm_firewall::rules::open_connections::build_draining_table;
 
-use crate::kernel::netfilter::conntrack::{self, ConntrackEntry};
+use crate::kernel::netfilter::conntrack::{self};
 use crate::kernel::netfilter::conntrack_table::{ConntrackTable, SocketPair, TrackedFlow};
-use crate::kernel::netfilter::layout::{DRAINING_FLOWS_TABLE, DRAINING_ZONE, Hook, TableName};
 use crate::kernel::netfilter::nft::{remove_table, replace_table};
-use crate::kernel::nftables::family_keywords;
 
 /// Time for the responses that are on their way. Other changes wait for it.
 const DRAIN_TIME: Duration = Duration::from_millis(250);
@@ -95,7 +96,7 @@ fn hand_back_after(
         return Ok(());
     }
     let table = TableName::inet(DRAINING_FLOWS_TABLE);
-    match replace_table(&table, &render_zone_rules(&flows)) {
+    match replace_table(&table, &build_draining_table(&flows)) {
         Ok(()) => drain(),
         Err(error) => tracing::debug!(%error, "cannot drain the pod's UDP flows"),
     }
@@ -116,29 +117,8 @@ pub(crate) fn has_untranslated(services: &BTreeSet<SocketAddr>) -> io::Result<bo
 }
 
 fn is_translated(entry: &ConntrackEntry) -> bool {
-    entry.original.protocol == Some(Protocol::Udp)
+    entry.original.protocol == Some(protocol::UDP)
         && entry.original.destination != entry.reply.source
-}
-
-/// The elements expire, in case the process dies before it removes the table.
-fn render_zone_rules(flows: &[SocketPair]) -> String {
-    let (output, input) = (Hook::BEFORE_CONNTRACK_OUT, Hook::BEFORE_CONNTRACK_IN);
-    let render = |family| {
-        let flows = flows.iter().map(|it| (it.destination, it.source.port()));
-        let flows = flows.filter(|(service, _)| Family::from_address(service.ip()) == family);
-        let flows = flows.map(|(it, port)| format!("{} . {} . {port}", it.ip(), it.port()));
-        let flows = Some(Vec::from_iter(flows).join(", ")).filter(|it| !it.is_empty())?;
-        let (ip, version) = family_keywords(family);
-        Some(format!(
-            "set flows_{version} {{ type {version}_addr . inet_service . inet_service; \
-             timeout 10s; elements = {{ {flows} }}; }}\n\
-             chain output_{version} {{ {output} \
-             {ip} daddr . udp dport . udp sport @flows_{version} ct zone set {DRAINING_ZONE}; }}\n\
-             chain input_{version} {{ {input} \
-             {ip} saddr . udp sport . udp dport @flows_{version} ct zone set {DRAINING_ZONE}; }}\n"
-        ))
-    };
-    [Family::V4, Family::V6].into_iter().filter_map(render).collect()
 }
 
 #[cfg(test)]

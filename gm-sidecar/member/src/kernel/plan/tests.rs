@@ -5,8 +5,8 @@ use std::net::IpAddr;
 use crds::feed::MigrationStep::Bidirectional;
 use crds::policy::MEMBERS;
 use futures::FutureExt;
-use gm_core::feed::Peer;
 use gm_core::member::TrafficPlan;
+use gm_feed::Peer;
 
 use super::*;
 use crate::test_support::rules::{protect, ruleset};
@@ -31,6 +31,7 @@ struct Model {
     tables: BTreeMap<TableId, Ruleset>,
     routes: TrafficPlan,
     fault: Fault,
+    firewall_writes: usize,
     /// The fate of a packet to each destination, after each attempted write.
     history: Vec<[Fate; 4]>,
 }
@@ -45,7 +46,8 @@ impl Model {
     fn fates(&self) -> [Fate; 4] {
         DESTINATIONS.map(address).map(|to| {
             let marks = |table| {
-                (self.tables.get(&table))
+                self.tables
+                    .get(&table)
                     .is_some_and(|it| it.rules.has(Roster) && it.elements.peers.get(&to).is_some())
             };
             let firewall = self.tables.get(&Firewall).map(|it| &it.rules.plan);
@@ -79,11 +81,22 @@ impl Model {
 impl Backend for Model {
     fn write_tables(&mut self, changes: &[Change], desired: &Ruleset) -> Result<(), String> {
         let fails = self.fails(changes);
-        for Change { table, action, .. } in changes.iter().filter(|_| !fails) {
+        for Change { table, action, elements, .. } in changes.iter().filter(|_| !fails) {
             let mut contents = desired.clone();
-            if *action == Action::Keep {
+            if matches!(action, Action::Keep | Action::Fill | Action::AddSets(_)) {
                 contents.rules = self.tables[table].rules.clone();
             }
+            // Only a new pod writes a table without its elements.
+            if matches!(action, Action::Recreate(_) | Action::AddSets(_)) && elements.is_empty() {
+                contents.elements = Elements::default();
+            }
+            if matches!(action, Action::Rebuild { .. }) && elements.is_empty() {
+                contents.elements = self.tables[table].elements.clone();
+            }
+            self.firewall_writes += usize::from(
+                *table == Firewall
+                    && !matches!(action, Action::Keep | Action::Fill | Action::AddSets(_)),
+            );
             match action {
                 Action::Remove => self.tables.remove(table),
                 _ => self.tables.insert(*table, contents),
@@ -109,8 +122,9 @@ fn states() -> Vec<(Ruleset, Installed, Model)> {
     let mut states = Vec::new();
     for plan in plans.into_iter().chain([closed]) {
         for members in [&[0, 2][..], &[0, 2, 3]] {
-            let (mut state, mut installed, mut model) =
-                (ruleset(plan.clone()), Installed::default(), Model::default());
+            let mut state = ruleset(plan.clone());
+            let mut installed = Installed::default();
+            let mut model = Model::default();
             for index in members {
                 state
                     .elements
@@ -133,9 +147,10 @@ fn no_failed_write_leaves_a_protected_flow_unguarded() {
     const MAX_WRITES: usize = 4;
     let states = states();
     let faults = (0..MAX_WRITES).flat_map(|it| [Fault::Once(it), Fault::From(it)]);
-    let faults = Vec::from_iter(
-        faults.chain([Firewall, Roster, Connections].map(Fault::Table)).chain([Fault::None]),
-    );
+    let faults: Vec<_> = faults
+        .chain([Firewall, Roster, Connections].map(Fault::Table))
+        .chain([Fault::None])
+        .collect();
     for (from, (_, installed, before)) in states.iter().enumerate() {
         for (to, (desired, _, after)) in states.iter().enumerate() {
             for (&fault, damaged) in faults
@@ -143,7 +158,8 @@ fn no_failed_write_leaves_a_protected_flow_unguarded() {
                 .flat_map(|it| [None, Some(Firewall), Some(Roster)].map(|table| (it, table)))
             {
                 let case = format!("state {from} to {to}, {fault:?}, damaged {damaged:?}");
-                let (mut installed, mut model) = (installed.clone(), before.clone());
+                let mut installed = installed.clone();
+                let mut model = before.clone();
                 if let Some(table) = damaged {
                     model.tables.remove(&table);
                     installed.tables.insert(table, TableState::Damaged);
@@ -177,7 +193,8 @@ fn starting_or_stopping_encryption_drops_no_packet() {
     let states = states();
     for (old, installed, before) in &states {
         for (new, ..) in &states {
-            let (old_plan, new_plan) = (&old.rules.plan, &new.rules.plan);
+            let old_plan = &old.rules.plan;
+            let new_plan = &new.rules.plan;
             let does_both = old_plan.may_downgrade_to_plaintext(new_plan)
                 && new_plan.may_downgrade_to_plaintext(old_plan);
             let changes_one = old_plan == new_plan || old.elements == new.elements;
@@ -189,6 +206,34 @@ fn starting_or_stopping_encryption_drops_no_packet() {
                     "{old_plan:?} to {new_plan:?}"
                 );
             }
+        }
+    }
+}
+
+#[test]
+fn a_new_pod_opens_its_firewall_with_one_write_and_leaks_nothing_if_any_fails() {
+    let closed = ruleset(TrafficPlan::for_unregistered_member(true, Vec::new()));
+    let faults = (0..4).flat_map(|it| [Fault::Once(it), Fault::From(it)]);
+    for fault in faults.chain([Fault::None, Fault::Table(Roster), Fault::Table(Firewall)]) {
+        for (desired, _, after) in states().iter().filter(|(state, ..)| !state.rules.plan.closed) {
+            let case = format!("{:?}, {fault:?}", desired.rules.plan);
+            let tables = [(Firewall, TableState::Unknown)].into();
+            let mut installed = Installed {
+                tables,
+                routes: None,
+                closed_firewall: Some(closed.rules.build(Firewall)),
+            };
+            let mut model =
+                Model { tables: [(Firewall, closed.clone())].into(), ..Model::default() };
+            let succeeded = model.reconcile(&mut installed, desired, fault);
+            for flow in (0..4).filter(|it| after.fates()[*it] == Encrypted) {
+                assert!(model.history.iter().all(|it| it[flow] != Plaintext), "{case}");
+            }
+            if fault == Fault::None {
+                assert!(succeeded && model.firewall_writes == 1, "{case}");
+                assert_eq!(model.fates(), after.fates(), "{case}");
+            }
+            assert!(model.reconcile(&mut installed, desired, Fault::None), "{case}");
         }
     }
 }

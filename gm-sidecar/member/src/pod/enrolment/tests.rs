@@ -86,7 +86,8 @@ fn replace_key(home: &Path, byte: &str) {
 fn reloads_replaced_pre_shared_key_without_config_change() {
     let directory = tempfile::tempdir().expect("temporary directory");
     let home = directory.path();
-    let (mut enrolment, response) = (enrolment(home), watch_response(home));
+    let mut enrolment = enrolment(home);
+    let response = watch_response(home);
     replace_key(home, "0b");
     assert!(!enrolment.lacks_certificate(&response));
     let mut with_new_group = response.clone();
@@ -119,7 +120,8 @@ fn reloads_replaced_pre_shared_key_without_config_change() {
 fn config_cannot_weaken_protection_set_at_pod_creation() {
     let directory = tempfile::tempdir().expect("temporary directory");
     let home = directory.path();
-    let (mut enrolment, mut response) = (enrolment(home), watch_response(home));
+    let mut enrolment = enrolment(home);
+    let mut response = watch_response(home);
     replace_key(home, "0b");
     response.configuration["failureMode"] = json!("FailOpen");
     response.configuration["interfaces"] = json!(["net1"]);

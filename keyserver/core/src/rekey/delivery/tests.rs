@@ -136,7 +136,8 @@ fn millis(milliseconds: u64) -> Duration {
 fn acknowledgements_free_batch_capacity() {
     let mut fixture = Fixture::new(8, true, UNICAST);
     fixture.rekey(RekeyReason::Triggered, Some(0));
-    let (mut delivery, now) = (RekeyDelivery::default(), Instant::now());
+    let mut delivery = RekeyDelivery::default();
+    let now = Instant::now();
     fixture.begin(&mut delivery, now);
     assert_eq!(fixture.run(&mut delivery, now).0, [(1, 1), (2, 1), (3, 1)]);
     assert!(delivery.handle_acknowledgement(now, 1, 2));
@@ -157,7 +158,8 @@ fn a_small_group_is_served_in_one_burst_and_a_large_one_in_bounded_batches() {
         let batch = RekeyPolicy::default().batch_size;
         let mut fixture = Fixture::with_batches(members, true, UNICAST, batch);
         fixture.rekey(RekeyReason::Triggered, Some(0));
-        let (mut delivery, start) = (RekeyDelivery::default(), Instant::now());
+        let mut delivery = RekeyDelivery::default();
+        let start = Instant::now();
         fixture.begin(&mut delivery, start);
         let mut bursts = Vec::new();
         let mut served = std::collections::BTreeSet::new();
@@ -183,7 +185,8 @@ fn a_small_group_is_served_in_one_burst_and_a_large_one_in_bounded_batches() {
 fn sends_twice_per_attempt_then_reports_unacknowledged_member() {
     let mut fixture = Fixture::new(1, true, UNICAST);
     fixture.rekey(RekeyReason::Triggered, Some(0));
-    let (mut delivery, start) = (RekeyDelivery::default(), Instant::now());
+    let mut delivery = RekeyDelivery::default();
+    let start = Instant::now();
     fixture.begin(&mut delivery, start);
     let mut copies = Vec::new();
     let finished = loop {
@@ -203,7 +206,8 @@ fn sends_twice_per_attempt_then_reports_unacknowledged_member() {
 fn member_without_ack_support_gets_all_attempts_and_is_not_reported() {
     let mut fixture = Fixture::new(1, false, UNICAST);
     fixture.rekey(RekeyReason::Triggered, Some(0));
-    let (mut delivery, now) = (RekeyDelivery::default(), Instant::now());
+    let mut delivery = RekeyDelivery::default();
+    let now = Instant::now();
     fixture.begin(&mut delivery, now);
     assert_eq!(fixture.run(&mut delivery, now).0.len(), 1);
     assert_eq!(fixture.run(&mut delivery, now + millis(800)).0.len(), 1);
@@ -217,7 +221,8 @@ fn delivers_rekeys_to_each_member_in_order() {
     let mut fixture = Fixture::new(2, true, UNICAST);
     fixture.rekey(RekeyReason::Triggered, Some(0));
     fixture.rekey(RekeyReason::Triggered, Some(1));
-    let (mut delivery, now) = (RekeyDelivery::default(), Instant::now());
+    let mut delivery = RekeyDelivery::default();
+    let now = Instant::now();
     fixture.begin(&mut delivery, now);
     assert_eq!(fixture.run(&mut delivery, now).0, [(1, 1), (2, 1)]);
     delivery.handle_acknowledgement(now, 1, 1);
@@ -240,7 +245,8 @@ fn multicast_delivery_finishes_after_last_retransmission() {
         r#"{"Multicast": {"address": "239.1.2.3", "port": 848, "hopLimit": 8}}"#,
     );
     fixture.rekey(RekeyReason::Triggered, Some(0));
-    let (mut delivery, now) = (RekeyDelivery::default(), Instant::now());
+    let mut delivery = RekeyDelivery::default();
+    let now = Instant::now();
     fixture.begin(&mut delivery, now);
     assert_eq!(fixture.run(&mut delivery, now), (vec![(0, 1)], Vec::new()));
     assert_eq!(fixture.run(&mut delivery, now + millis(499)).0, []);
@@ -254,7 +260,8 @@ fn acknowledgement_unblocks_only_the_next_rekey() {
     for message_id in 0..3 {
         fixture.rekey(RekeyReason::Triggered, Some(message_id));
     }
-    let (mut delivery, now) = (RekeyDelivery::default(), Instant::now());
+    let mut delivery = RekeyDelivery::default();
+    let now = Instant::now();
     fixture.begin(&mut delivery, now);
     for number in 1..=3 {
         assert_eq!(fixture.run(&mut delivery, now).0, [(1, number)]);
@@ -269,7 +276,8 @@ fn sends_next_rekey_after_attempts_are_exhausted() {
     let mut fixture = Fixture::new(1, true, UNICAST);
     fixture.rekey(RekeyReason::Triggered, Some(0));
     fixture.rekey(RekeyReason::Triggered, Some(1));
-    let (mut delivery, now) = (RekeyDelivery::default(), Instant::now());
+    let mut delivery = RekeyDelivery::default();
+    let now = Instant::now();
     fixture.begin(&mut delivery, now);
     let mut sent = Vec::new();
     while !delivery.is_idle() {
@@ -284,7 +292,8 @@ fn sends_next_rekey_after_attempts_are_exhausted() {
 fn delivery_does_not_wait_for_removed_member() {
     let mut fixture = Fixture::new(2, true, UNICAST);
     fixture.rekey(RekeyReason::Triggered, Some(0));
-    let (mut delivery, now) = (RekeyDelivery::default(), Instant::now());
+    let mut delivery = RekeyDelivery::default();
+    let now = Instant::now();
     fixture.begin(&mut delivery, now);
     assert_eq!(fixture.run(&mut delivery, now).0.len(), 2);
     fixture.apply(Action::RemoveMembers { group_id: GROUP_ID, registration_ids: vec![1] });
@@ -298,7 +307,8 @@ fn reregistration_counts_overdue_rekeys_as_missed() {
         let mut fixture = Fixture::new(1, acknowledges, UNICAST);
         fixture.rekey(RekeyReason::Triggered, Some(0));
         fixture.rekey(RekeyReason::Triggered, Some(1));
-        let (mut delivery, start) = (RekeyDelivery::default(), Instant::now());
+        let mut delivery = RekeyDelivery::default();
+        let start = Instant::now();
         fixture.begin(&mut delivery, start);
         fixture.run(&mut delivery, start);
         let now = start + wait;
@@ -320,7 +330,8 @@ fn reregistration_counts_overdue_rekeys_as_missed() {
 fn thousands_of_members_get_one_copy_each_when_all_acknowledge() {
     let mut fixture = Fixture::with_batches(2_000, true, UNICAST, 30);
     fixture.rekey(RekeyReason::Triggered, Some(0));
-    let (mut delivery, now) = (RekeyDelivery::default(), Instant::now());
+    let mut delivery = RekeyDelivery::default();
+    let now = Instant::now();
     fixture.begin(&mut delivery, now);
     let (mut sent, mut reports) = fixture.run(&mut delivery, now);
     let mut acknowledged = 0;

@@ -3,7 +3,7 @@
 //! The message carries only new keys, because a router that receives a key twice may reset its IV
 //! counter.
 
-use crds::policy::{Action, GroupPolicy};
+use crds_base::policy::{Action, GroupPolicy};
 use gdoi::push::sender::{self, PushMessage};
 use gdoi::wire::Delete;
 use gikev2::Entropy;
@@ -83,7 +83,7 @@ fn may_move_traffic_between_sas(old: &GroupPolicy, new: &GroupPolicy) -> bool {
             .security_associations
             .iter()
             .flat_map(|sa| sa.rules.iter().map(|rule| (sa.order, rule)));
-        Vec::from_iter(rules.filter(|(_, rule)| rule.action == Action::Permit))
+        rules.filter(|(_, rule)| rule.action == Action::Permit).collect::<Vec<_>>()
     });
     let all = || old.iter().chain(&new);
     let mut changed = all().filter(|it| old.contains(it) != new.contains(it));

@@ -41,7 +41,8 @@ pub(super) fn build_gsa_rekey(
     let current_sa = group.rekey_sa.as_ref().ok_or(PlanError::NotEstablished)?;
     let signing_key = group.signing_key.as_ref();
     let signing_key = signing_key.ok_or(PlanError::NotEstablished)?;
-    let (time, begins_epoch) = (planner.time, rekey.reason == RekeyReason::Epoch);
+    let time = planner.time;
+    let begins_epoch = rekey.reason == RekeyReason::Epoch;
     let announced = rekey.rekey_sa.as_ref().filter(|_| !begins_epoch);
     let exclusion =
         announced.map_or(Ok(MemberExclusion::None), |sa| build_member_exclusion(group, sa))?;

@@ -75,7 +75,8 @@ impl RekeyDraft<'_> {
     /// shortly, so that they share this rekey.
     pub(super) fn replenish_traffic_keys(&mut self) -> Result<(), PlanError> {
         for slot in self.group.associations.required_key_chains() {
-            let (policy, chain) = (&slot.association.policy, slot.chain);
+            let policy = &slot.association.policy;
+            let chain = slot.chain;
             let window_ms = MAX_REKEY_COALESCING_WINDOW_MS
                 .min(policy.lifetime_ms / REKEY_COALESCING_WINDOW_DIVISOR);
             let horizon = self.time.plus_millis(window_ms);
@@ -112,7 +113,8 @@ impl RekeyDraft<'_> {
     ) -> Result<(), PlanError> {
         let activation_time = self.time_after_delay(self.policy.activation_delay_ms);
         for slot in self.group.associations.required_key_chains() {
-            let (policy, chain) = (&slot.association.policy, slot.chain);
+            let policy = &slot.association.policy;
+            let chain = slot.chain;
             if !is_selected(chain) {
                 continue;
             }

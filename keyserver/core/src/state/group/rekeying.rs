@@ -2,7 +2,7 @@
 
 use std::collections::BTreeSet;
 
-use crds::policy::RekeyTransport;
+use crds_base::policy::RekeyTransport;
 
 use super::{CommandContext, Group};
 use crate::outcome::{CommandError, Outcome};
@@ -17,7 +17,8 @@ impl Group {
     /// Checks that a rekey is internally consistent and was built from the current state.
     pub(in crate::state) fn check_rekey(&self, rekey: &Rekey) -> Result<(), Outcome> {
         let inconsistent = Err(Outcome::Refused(CommandError::Inconsistent));
-        let (expected, next_key_id) = (&rekey.expected, self.tree.tree().next_key_id());
+        let expected = &rekey.expected;
+        let next_key_id = self.tree.tree().next_key_id();
         if expected.generation != self.generation
             || expected.next_key_id.is_some_and(|id| id != next_key_id)
         {
@@ -253,7 +254,7 @@ impl Group {
 
 #[cfg(test)]
 mod tests {
-    use crds::policy::GroupPolicy;
+    use crds_base::policy::GroupPolicy;
 
     use super::*;
     use crate::log_time::LogTime;

@@ -70,16 +70,13 @@ impl World {
             }
         }
         for member in self.members.values_mut() {
-            while let Some(datagram) =
-                member.initiator.as_mut().and_then(|initiator| initiator.poll_transmit())
-            {
+            while let Some(datagram) = member.poll_transmit() {
                 self.network.push_back(datagram);
                 progress = true;
             }
         }
         for router in self.routers.values_mut() {
-            while let Some(datagram) = (router.initiator.as_mut()).and_then(|it| it.poll_transmit())
-            {
+            while let Some(datagram) = router.initiator.as_mut().and_then(|it| it.poll_transmit()) {
                 self.network.push_back(datagram);
                 progress = true;
             }
@@ -120,7 +117,8 @@ impl World {
                     SignatureAlgorithm::Ed25519 => ed25519_key(&mut self.entropy),
                     SignatureAlgorithm::RsaPss3072 => rsa_key(0),
                 };
-                let (now, id) = (self.now, *group_id);
+                let now = self.now;
+                let id = *group_id;
                 let server = &mut self.nodes[index].server;
                 server
                     .handle_generated_signing_key(
@@ -212,7 +210,8 @@ impl World {
         let at =
             (0..self.nodes.len()).find(|node| server_address(*node).ip() == datagram.remote.ip());
         if let Some(node) = at.map(|node| &mut self.nodes[node]).filter(|node| node.up) {
-            let (local, remote) = (datagram.remote, datagram.local);
+            let local = datagram.remote;
+            let remote = datagram.local;
             node.server.handle_datagram(
                 self.now,
                 unix_ms,

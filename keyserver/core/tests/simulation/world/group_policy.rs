@@ -5,9 +5,8 @@ use crds::policy::{
     RegistrationPolicy, RekeyPolicy, RekeyTransport, Rule, SecurityAssociationPolicy,
     SignatureAlgorithm,
 };
+use test_support::member::GROUP_ID;
 
-/// ID of the default test group.
-pub(crate) const GROUP_ID: u32 = 1234;
 /// Name of the default test group.
 pub(crate) const GROUP: &str = "branch-voice";
 

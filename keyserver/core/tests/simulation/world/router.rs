@@ -188,7 +188,7 @@ impl Router {
     }
 
     fn install_keys(&mut self, now: Instant, policy: &GroupPolicy, keys: &KeyDownload) {
-        let seconds = (policy.group_wide).and_then(|it| it.deactivation_delay_seconds);
+        let seconds = policy.group_wide.and_then(|it| it.deactivation_delay_seconds);
         if let Some(seconds) = seconds {
             self.deactivation_delay = Duration::from_secs(seconds.into());
         }

@@ -1,10 +1,11 @@
 //! Tests that a fault is reported by its cause, and only while it lasts.
 
+use crds::v1alpha1::Severity;
 use k8s_openapi::api::core::v1::Pod;
 use serde_json::{Value, json};
 
 use super::super::test_support::{parse, report};
-use super::super::{NamespaceSnapshot, PendingVolume, Severity, diagnose};
+use super::super::{NamespaceSnapshot, PendingVolume, diagnose};
 use super::reasons;
 
 fn pod(name: &str, node: &str, status: Value) -> Pod {
@@ -36,7 +37,7 @@ fn dead_node_is_named_instead_of_its_pods() {
         unreachable_members: vec![("web-1".to_owned(), "timed out".to_owned())],
         ..NamespaceSnapshot::default()
     });
-    let objects = Vec::from_iter(findings.iter().map(|it| it.object.as_str()));
+    let objects: Vec<_> = findings.iter().map(|it| it.object.as_str()).collect();
     assert_eq!(objects, ["Node/dead", "Pod/web-1"]);
     assert!(findings[0].message.ends_with(": `wan-ks-0`, `web-0`"), "{findings:?}");
     assert!(!findings[1].remedy.contains("permission"), "{findings:?}");
@@ -113,7 +114,7 @@ fn drops_are_a_problem_only_while_their_counters_grow() {
             later_reports: dropped(later).members.into_iter().collect(),
             ..dropped(3)
         };
-        Vec::from_iter(diagnose(&snapshot).into_iter().map(|it| (it.reason, it.severity)))
+        diagnose(&snapshot).into_iter().map(|it| (it.reason, it.severity)).collect::<Vec<_>>()
     };
     let finding = |reason: &str, severity| (reason.to_owned(), severity);
     assert_eq!(

@@ -77,7 +77,10 @@ async fn prepare(
     args: &AddLinkArgs,
 ) -> Result<[Declaration; 2], CommandError> {
     let contexts = [&args.pair.first, &args.pair.second];
-    let mut named = (args.site.iter().map(|(context, _)| context))
+    let mut named = args
+        .site
+        .iter()
+        .map(|(context, _)| context)
         .chain(args.pod_networks.iter().map(|(context, _)| context))
         .chain(args.operator.iter().map(|(context, _)| context));
     if let Some(unknown) = named.find(|context| !contexts.contains(context)) {
@@ -107,7 +110,8 @@ async fn describe_cluster(end: &End, args: &AddLinkArgs) -> Result<(Site, Link),
         let matching = flags.iter().filter(|(name, _)| name == context);
         matching.flat_map(|(_, values)| values.clone()).collect()
     }
-    let (connection, context) = (&end.connection, &end.context);
+    let connection = &end.connection;
+    let context = &end.context;
     check_group(&end.group, &connection.namespace).map_err(|problem| end.refuse(problem))?;
     let current = end.group.spec.site.as_ref();
     let name = select(&args.site, context).pop();
@@ -121,15 +125,15 @@ async fn describe_cluster(end: &End, args: &AddLinkArgs) -> Result<(Site, Link),
     if networks.is_empty() {
         networks = match current {
             Some(site) => operator_core::resources::host::parse_networks(&site.networks),
-            None => (guess_pod_networks(connection).await).map_err(|error| end.refuse(error))?,
+            None => guess_pod_networks(connection).await.map_err(|error| end.refuse(error))?,
         };
     }
-    let networks = Vec::from_iter(networks.iter().map(|network| Cidr(network.to_string())));
+    let networks: Vec<_> = networks.iter().map(|network| Cidr(network.to_string())).collect();
     let endpoint = ExternalEndpoint::read(connection).await;
     let mut endpoint = endpoint.map_err(|error| end.refuse(error))?;
     let mut addresses = select(&args.operator, context);
     if addresses.is_empty() {
-        addresses = (endpoint.addresses(connection).await).map_err(|error| end.refuse(error))?;
+        addresses = endpoint.addresses(connection).await.map_err(|error| end.refuse(error))?;
     }
     let addresses = addresses.iter().map(ToString::to_string).collect();
     let ca_bundle = endpoint.files.remove(TRUST_FILE).unwrap_or_default();
@@ -157,13 +161,14 @@ impl Declaration {
     }
 
     async fn check(&self, output: OutputFormat) -> Result<(), CommandError> {
-        let (end, spec) = (&self.end, &self.end.group.spec);
-        let is_renamed = (spec.site.as_ref()).is_some_and(|site| site.name != self.site.name);
+        let end = &self.end;
+        let spec = &self.end.group.spec;
+        let is_renamed = spec.site.as_ref().is_some_and(|site| site.name != self.site.name);
         if is_renamed && link::list_active(&end.group).next().is_some() {
             return Err(end.refuse("its site name cannot change while it has links"));
         }
         let nodes = list_nodes(&end.connection).await?;
-        let nodes = (nodes.iter()).flat_map(|node| pod_location_for_node(node).node_addresses);
+        let nodes = nodes.iter().flat_map(|node| pod_location_for_node(node).node_addresses);
         let local = LocalAddresses { nodes: nodes.collect(), ..LocalAddresses::default() };
         check_link(&self.site, &self.link, &spec.links, &local)
             .map_err(|problem| end.refuse(problem))?;
@@ -183,9 +188,10 @@ impl Declaration {
             remove_annotations(group);
             set_link(group, &self.link.name, Some((&self.site, &self.link)));
         };
-        match (end.write(declare).await?).is_some_and(|group| group.spec.site.is_some()) {
-            true => Ok(()),
-            false => Err(end.refuse("its CRDs have no `spec.links`; upgrade getvpn there")),
+        if end.write(declare).await?.is_some_and(|group| group.spec.site.is_some()) {
+            Ok(())
+        } else {
+            Err(end.refuse("its CRDs have no `spec.links`; upgrade getvpn there"))
         }
     }
 
@@ -196,7 +202,7 @@ impl Declaration {
         try_println!("{}: {flows}; proceeding", link.site.name);
         let consent = |group: &mut GetVpnGroup| {
             let key = link::CUT_FLOWS_ANNOTATION.to_owned();
-            (group.annotations_mut()).insert(key, link::build_cut_consent(link));
+            group.annotations_mut().insert(key, link::build_cut_consent(link));
         };
         self.end.write(consent).await?;
         Ok(())
@@ -264,11 +270,14 @@ async fn wait_until_established(
             return Ok(Ok(()));
         }
         let has_started = links.iter().any(|link| link.progress.step.is_some());
-        let is_obstacle = |link: &&LinkStatus| match has_started {
-            true => [REASON_WOULD_CUT, REASON_REFUSED].contains(&&*link.reason),
-            false => REFUSALS.contains(&&*link.reason),
+        let is_obstacle = |link: &&LinkStatus| {
+            if has_started {
+                [REASON_WOULD_CUT, REASON_REFUSED].contains(&&*link.reason)
+            } else {
+                REFUSALS.contains(&&*link.reason)
+            }
         };
-        let obstacles = Vec::from_iter(links.iter().copied().filter(is_obstacle));
+        let obstacles: Vec<_> = links.iter().copied().filter(is_obstacle).collect();
         if obstacles.is_empty() {
             blocked_since = None;
         } else if *blocked_since.get_or_insert_with(clock::now) + OBSTACLE_DURATION < clock::now() {

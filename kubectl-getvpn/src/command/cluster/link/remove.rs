@@ -41,12 +41,12 @@ pub(super) async fn run(
     };
     // An interrupted run can leave a cluster that has forgotten its name.
     let name = |end: Option<&End>, context: &str| {
-        (end.and_then(End::site_name)).or_else(|| derive_site_name(context).ok())
+        end.and_then(End::site_name).or_else(|| derive_site_name(context).ok())
     };
     let names = [name(second.as_ref(), &pair.second), name(Some(&first), &pair.first)];
     let ends = [Some(&first), second.as_ref()].into_iter().zip(&names);
     let ends = ends.filter_map(|(end, name)| end.zip(name.as_deref()));
-    let ends = Vec::from_iter(ends.filter(|(end, name)| end.has_link(name)));
+    let ends: Vec<_> = ends.filter(|(end, name)| end.has_link(name)).collect();
     if ends.is_empty() {
         let problem = format!(
             "it has no link to `{}`; `kubectl getvpn link status` lists its links",
@@ -69,10 +69,7 @@ pub(super) async fn run(
                 Err(state) => return Ok(Err(format!("{state} of {}", end.context))),
             }
         }
-        Ok(match links.is_empty() {
-            true => Ok(()),
-            false => Err(describe_ends(&Vec::from_iter(&links))),
-        })
+        Ok(if links.is_empty() { Ok(()) } else { Err(describe_ends(&Vec::from_iter(&links))) })
     };
     let subject = format!("removal of the link between {} and {}", pair.first, pair.second);
     let advice = "The operators continue by themselves; --now skips the remaining steps";
@@ -96,7 +93,7 @@ impl End {
     fn has_link(&self, name: &str) -> bool {
         let abandoned = self.group.annotations().get(ABANDON_ANNOTATION);
         let known = link::list(&self.group).iter().map(|link| &link.link);
-        (self.group.spec.links.iter().chain(known)).any(|link| link.name == name)
+        self.group.spec.links.iter().chain(known).any(|link| link.name == name)
             || abandoned.is_some_and(|site| site == name)
     }
 }

@@ -29,9 +29,10 @@ pub(super) async fn choose_namespaces(
         get_namespace(connection, name).await?;
     }
     let system = Installation::find(connection).await?.namespaced.namespace;
-    let group = (arguments.group.clone()).unwrap_or_else(|| GroupName::default_in(&system));
+    let group = arguments.group.clone().unwrap_or_else(|| GroupName::default_in(&system));
     let cluster = connection.with_all_namespaces();
-    let (client, all) = (&connection.client, ListParams::default());
+    let client = &connection.client;
+    let all = ListParams::default();
     let wrap = |kind: &str| ClusterError::wrap_api_error(format!("list {kind}"));
     let mutating = Api::all(client.clone()).list(&all).await;
     let validating = Api::all(client.clone()).list(&all).await;

@@ -26,7 +26,7 @@ pub(super) async fn prepare(
     let home = connection.with_namespace(&group.namespace);
     let is_checked = async || {
         let status = fetch_current_status::<GetVpnGroup>(&home, &group.name).await?;
-        Ok(check_condition(&status, CONDITION_FLOWS_CHECKED))
+        Ok(check_condition(&status.unwrap_or_default().conditions, CONDITION_FLOWS_CHECKED))
     };
     if !wait_until(&format!("announcements in {group}"), deadline, is_checked).await? {
         return Ok(false);
@@ -36,7 +36,8 @@ pub(super) async fn prepare(
     for name in namespaces {
         let namespace = get_namespace(connection, name).await?;
         let selecting = find_plugin_policies(connection, &policies, &namespace).await?;
-        is_open &= (selecting.dialects())
+        is_open &= selecting
+            .dialects()
             .all(|dialect| policies.has_opening(dialect, &group.to_string(), name));
     }
     if !is_open {

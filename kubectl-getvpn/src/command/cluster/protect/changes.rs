@@ -51,7 +51,7 @@ impl<'a> Changes<'a> {
             is_dry_run: arguments.dry_run,
         };
         let plan = protect_preflight::resolve_protect_settings(connection, request).await?;
-        let namespaces = BTreeSet::from_iter(arguments.targets.namespaces.iter().cloned());
+        let namespaces: BTreeSet<_> = arguments.targets.namespaces.iter().cloned().collect();
         let mut new_group = None;
         if plan.existing.is_none() {
             let has_storage = protect_preflight::check_storage_class(connection).await?;
@@ -86,7 +86,8 @@ impl<'a> Changes<'a> {
 
     /// The dry run finds the other missing permissions, but only one at a time.
     async fn list_permissions(&self, connection: &Connection) -> Result<Permissions, ClusterError> {
-        let (plan, arguments) = (&self.plan, self.arguments);
+        let plan = &self.plan;
+        let arguments = self.arguments;
         let mut permissions = Permissions::default();
         let home = Scope::namespace(&plan.group.namespace);
         let group = Scope::object(&plan.group.namespace, &plan.group.name);
@@ -97,7 +98,7 @@ impl<'a> Changes<'a> {
             }
             Some(existing) => {
                 if !build_spec_patch(&existing.spec, arguments).is_empty()
-                    || (plan.build_allow_namespaces_patch(&self.namespaces)).is_some()
+                    || plan.build_allow_namespaces_patch(&self.namespaces).is_some()
                 {
                     permissions.add::<GetVpnGroup>(&["patch"], &group);
                 }
@@ -115,15 +116,19 @@ impl<'a> Changes<'a> {
                 permissions.add::<Namespace>(&["patch"], &Scope::object(name, name));
             }
             let pods = list_eligible_pods(&connection.with_namespace(name)).await?;
-            let restarting = pods.iter().filter(|pod| match has_sidecars {
-                true => !runs_member(pod),
-                false => arguments.restart && (!runs_member(pod) || is_adopted(pod)),
+            let restarting = pods.iter().filter(|pod| {
+                if has_sidecars {
+                    !runs_member(pod)
+                } else {
+                    arguments.restart && (!runs_member(pod) || is_adopted(pod))
+                }
             });
             add_restart_permissions(&mut permissions, restarting);
             if !arguments.multicast.is_empty() {
-                let members = match has_sidecars {
-                    true => Scope::namespace(name),
-                    false => Scope::namespace(&plan.operator_namespace),
+                let members = if has_sidecars {
+                    Scope::namespace(name)
+                } else {
+                    Scope::namespace(&plan.operator_namespace)
                 };
                 let exec = ApiResource {
                     plural: "pods/exec".to_owned(),
@@ -157,8 +162,7 @@ impl<'a> Changes<'a> {
         };
         let group = patch_group(&home, &self.plan.group.name, change).await?;
         let group = group.or(created);
-        let dropped =
-            (group.iter()).flat_map(|group| build_spec_patch(&group.spec, self.arguments));
+        let dropped = group.iter().flat_map(|group| build_spec_patch(&group.spec, self.arguments));
         match dropped.last() {
             Some((field, _)) => Err(needs_upgrade(&format!("the group's `{field}`"))),
             None => Ok(group),
@@ -318,7 +322,7 @@ async fn create_if_missing<K: NamespacedResource>(
     {
         return Ok(existing);
     }
-    let applied = (api.patch(name, &connection.apply_params(), &Patch::Apply(object))).await;
+    let applied = api.patch(name, &connection.apply_params(), &Patch::Apply(object)).await;
     let created = applied.map_err(ClusterError::wrap_api_error(format!("create {subject}")))?;
     if !connection.is_dry_run {
         try_println!("{subject}: created");

@@ -120,11 +120,12 @@ impl ClusterSession {
 }
 
 fn suggest_only_members(error: ClusterError) -> ClusterError {
-    match error.is_forbidden() {
-        true => ClusterError::Usage(format!(
+    if error.is_forbidden() {
+        ClusterError::Usage(format!(
             "{error}.\nThe output would be incomplete. `--only members` prints just the objects of the given namespaces, for a file of their own."
-        )),
-        false => error,
+        ))
+    } else {
+        error
     }
 }
 
@@ -140,7 +141,7 @@ async fn plan_without_group<'a>(
     })?;
     let system = Installation::find(connection).await?.namespaced.namespace;
     let plan = NamespaceProtection {
-        group: (arguments.group.clone()).unwrap_or_else(|| GroupName::default_in(&system)),
+        group: arguments.group.clone().unwrap_or_else(|| GroupName::default_in(&system)),
         existing: None,
         placement: placement.into(),
         operator_namespace: system,
@@ -150,7 +151,7 @@ async fn plan_without_group<'a>(
     Ok(Changes {
         arguments,
         plan,
-        namespaces: BTreeSet::from_iter(arguments.targets.namespaces.iter().cloned()),
+        namespaces: arguments.targets.namespaces.iter().cloned().collect::<BTreeSet<_>>(),
         new_group: None,
     })
 }
@@ -172,7 +173,7 @@ async fn export_group(
             let stored = read::<GetVpnGroup>(&home, &plan.group.name).await?;
             let gone = || ClusterError::Usage(format!("group {} was just deleted", plan.group));
             let mut group = stored.ok_or_else(gone)?.json;
-            let allowed = (plan.existing.as_ref()).map(|group| &group.spec.allowed_namespaces);
+            let allowed = plan.existing.as_ref().map(|group| &group.spec.allowed_namespaces);
             group["spec"]["allowedNamespaces"] = json!(allowed);
             merge_group_flags(&mut group["spec"], arguments);
             group
@@ -185,7 +186,7 @@ async fn export_group(
         }
     }
     if !arguments.multicast.is_empty() {
-        let existing = Vec::from_iter(associations.values().map(|stored| stored.typed.clone()));
+        let existing: Vec<_> = associations.values().map(|stored| stored.typed.clone()).collect();
         let mut desired =
             multicast::build_association(&plan.group, &existing, &arguments.multicast);
         let name = multicast::association_name(&plan.group.name);
@@ -271,7 +272,7 @@ async fn list_allowed_namespaces(
     }
     let api = Api::<Namespace>::all(connection.client.clone());
     let listed = api.list(&ListParams::default()).await;
-    let mut all = (listed.map_err(ClusterError::wrap_api_error("list namespaces"))?).items;
+    let mut all = listed.map_err(ClusterError::wrap_api_error("list namespaces"))?.items;
     all.retain(|namespace| allows_namespace(group, &namespace.name_any(), namespace.labels()));
     Ok(all.iter().map(ResourceExt::name_any).collect())
 }
@@ -323,7 +324,7 @@ fn print_notes(changes: &Changes<'_>, group: Option<&Value>) {
             plan.group
         );
     };
-    if (plan.existing.iter()).any(|group| is_created_by_namespace_protection(&group.metadata)) {
+    if plan.existing.iter().any(|group| is_created_by_namespace_protection(&group.metadata)) {
         print_error!(
             "note: once this is applied, getvpn no longer changes `allowedNamespaces` of group {}",
             plan.group

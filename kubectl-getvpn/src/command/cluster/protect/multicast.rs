@@ -60,8 +60,8 @@ pub(super) fn build_association(
         |own| json!(own.spec),
     );
     let old: &[TrafficRule] = own.map_or(&[], |own| &own.spec.rules);
-    let known = BTreeSet::from_iter(old.iter().filter_map(multicast_destination));
-    let new = &BTreeSet::from_iter(prefixes.iter().copied()) - &known;
+    let known: BTreeSet<_> = old.iter().filter_map(multicast_destination).collect();
+    let new = &prefixes.iter().copied().collect::<BTreeSet<_>>() - &known;
     let build_rule = |prefix: &IpNet| {
         json!({
             "name": format!("to-{prefix}").replace(['.', ':', '/'], "-"),
@@ -89,7 +89,7 @@ pub(super) async fn add_rules(
     let parameters = connection.apply_params().force();
     let applied = api.patch(&association_name(&group.name), &parameters, &desired).await;
     let operation = "apply the SecurityAssociation for multicast";
-    (applied.map(drop)).map_err(ClusterError::wrap_api_error(operation))
+    applied.map(drop).map_err(ClusterError::wrap_api_error(operation))
 }
 
 /// Waits until each member pod of `namespaces` encrypts `prefixes`. Returns `false` on timeout.
@@ -99,7 +99,8 @@ pub(super) async fn wait_for_members(
     namespaces: &BTreeSet<String>,
     deadline: Instant,
 ) -> Result<bool, CommandError> {
-    let (mut confirmed, mut nodes) = (BTreeSet::new(), UnreadyNodes::default());
+    let mut confirmed = BTreeSet::new();
+    let mut nodes = UnreadyNodes::default();
     wait_until("multicast", deadline, async || {
         nodes.refresh(connection).await?;
         for namespace in namespaces {
@@ -143,7 +144,7 @@ fn encrypts(report: &Value, prefixes: &[IpNet]) -> bool {
 pub(super) fn describe(associations: &[SecurityAssociation], requested: &[IpNet]) -> String {
     let rules = associations.iter().flat_map(|association| &association.spec.rules);
     let permits = rules.filter(|rule| rule.action == Action::Permit);
-    let all = Vec::from_iter(BTreeSet::from_iter(permits.filter_map(multicast_destination)));
+    let all = Vec::from_iter(permits.filter_map(multicast_destination).collect::<BTreeSet<_>>());
     if !requested.is_empty() {
         format!(
             "Multicast to {} is encrypted with the group key. Outsiders can no longer read it or send to it.",
@@ -176,7 +177,7 @@ mod tests {
             build_association(&group, &existing, &prefixes(&["ff02::fb/128", "239.1.0.0/16"]));
         let loaded = crds::load("second.json", &second.to_string()).expect("valid");
         let spec = &loaded.security_associations[0].spec;
-        let destinations = Vec::from_iter(spec.rules.iter().filter_map(multicast_destination));
+        let destinations: Vec<_> = spec.rules.iter().filter_map(multicast_destination).collect();
         assert_eq!(destinations, prefixes(&["239.1.0.0/16", "ff02::fb/128"]));
         assert_eq!(spec.order, 101);
     }

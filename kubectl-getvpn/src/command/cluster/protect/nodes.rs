@@ -23,7 +23,7 @@ pub(super) struct UnreadyNodes {
 
 impl UnreadyNodes {
     pub(super) async fn refresh(&mut self, connection: &Connection) -> Result<(), ClusterError> {
-        if (self.listed_at).is_some_and(|it| clock::now() < it + REFRESH_INTERVAL) {
+        if self.listed_at.is_some_and(|it| clock::now() < it + REFRESH_INTERVAL) {
             return Ok(());
         }
         self.names = list_unready_nodes(connection).await?;

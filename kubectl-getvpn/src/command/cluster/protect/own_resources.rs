@@ -78,7 +78,7 @@ pub(super) async fn finish(
     deadline: Instant,
 ) -> Result<bool, CommandError> {
     let names = list_namespaces(members);
-    let namespaces = Vec::from_iter(names.iter().map(|name| connection.with_namespace(name)));
+    let namespaces: Vec<_> = names.iter().map(|name| connection.with_namespace(name)).collect();
     restart_workloads(namespaces, runs_sidecar_member, deadline).await?;
     wait_for_phase(connection, &names, LeavingPhase::Left, deadline).await
 }

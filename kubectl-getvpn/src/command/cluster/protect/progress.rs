@@ -5,24 +5,30 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::time::{Duration, Instant};
 
 use crds::text::to_single_line;
-use crds::v1alpha1::{GetVpnGroup, GroupMember, MemberPlacement};
+use crds::v1alpha1::{
+    GetVpnGroup, GetVpnGroupStatus, GroupMember, GroupMemberStatus, MemberPlacement, Severity,
+};
+use k8s_openapi::apimachinery::pkg::apis::meta::v1::Condition;
 use kube::ResourceExt;
+use kube::core::object::HasStatus;
 use operator_core::key_server::status::{
     CONDITION_KEY_SERVERS_AVAILABLE, CONDITION_KEYS_CURRENT, CONDITION_POLICY_ACCEPTED,
     CONDITION_SIGNING_KEY_READY, REASON_PROVISIONING,
 };
-use operator_core::migration::{REASON_REHEARSAL_FAILED, REASON_REHEARSAL_PASSED};
-use operator_core::objects::conditions::{CONDITION_MIGRATED, CONDITION_READY, CONDITION_STALLED};
-use operator_core::objects::list_utils::array_items;
+use operator_core::member_status::policy_coverage::CONDITION_TRAFFIC_UNENCRYPTED;
+use operator_core::migration::{
+    REASON_REHEARSAL_FAILED, REASON_REHEARSAL_PASSED, REASON_RELEASED, describe_wait,
+};
+use operator_core::objects::conditions::{
+    CONDITION_MIGRATED, CONDITION_READY, CONDITION_STALLED, find_condition,
+};
 use operator_core::pods::namespace_protection::DEFAULT_GROUP_MEMBER_NAME;
 use operator_core::resources::deletion;
 use operator_core::resources::group_member::pods::{
     is_finished_or_terminating, is_leaving, runs_member,
 };
-use operator_core::resources::group_member::policy_coverage::CONDITION_TRAFFIC_UNENCRYPTED;
 use operator_core::resources::group_sharing::GroupKey;
 use runtime::clock;
-use serde_json::{Value, json};
 
 use super::nodes::{UnreadyNodes, node_name};
 use super::workloads::{describe_pod_recreation, is_stuck_without_network, list_eligible_pods};
@@ -87,28 +93,29 @@ pub(super) enum Goal {
 pub(in crate::command::cluster) async fn is_operator_missing(
     namespaced: &Connection,
 ) -> Result<bool, ClusterError> {
-    let now = i64::try_from(clock::since_epoch().as_secs()).unwrap_or(i64::MAX);
+    let now = crate::cluster::diagnosis::unix_now();
     let operators = fetch_operator_objects(namespaced).await?;
     // A Lease outlasts its holder, so it cannot show that an operator runs.
     let has_no_pod =
-        (operators.pods.as_ref()).is_some_and(|pods| pods.iter().all(is_finished_or_terminating));
+        operators.pods.as_ref().is_some_and(|pods| pods.iter().all(is_finished_or_terminating));
     Ok(has_no_pod || operators.check(&namespaced.namespace, now).is_some())
 }
 
 /// Returns a message if the other namespaces would drop the plaintext of the GroupMember's pods.
 /// Returns `None` if the group cannot be read.
 pub(super) async fn describe_lock(connection: &Connection, member: &GroupMember) -> Option<String> {
-    let (key, namespace) = (GroupKey::from_member(member), member.namespace()?);
+    let key = GroupKey::from_member(member);
+    let namespace = member.namespace()?;
     let groups = connection.with_namespace(key.namespace).namespaced_api::<GetVpnGroup>();
     deletion::describe_lock(&groups.get(key.name).await.ok()?, &namespace)
 }
 
 /// Returns the reason if the GroupMember's group is missing or refuses it. The operator runs no
 /// migration for such a GroupMember.
-pub(super) fn find_rejection(status: &Value) -> Option<&str> {
-    let find = |kind: &str| array_items(&status["conditions"]).find(|it| it["type"] == kind);
+pub(super) fn find_rejection(status: &GroupMemberStatus) -> Option<&str> {
+    let find = |kind| find_condition(&status.conditions, kind);
     let stalled = find(CONDITION_STALLED).filter(|_| find(CONDITION_MIGRATED).is_none())?;
-    stalled["message"].as_str()
+    Some(&stalled.message)
 }
 
 /// Waits until the namespaces have switched between plaintext and encrypted traffic, printing each
@@ -119,8 +126,7 @@ pub(super) async fn wait_for_migrations(
     goal: Goal,
     deadline: Instant,
 ) -> Result<bool, CommandError> {
-    let mut pending: BTreeMap<&String, Value> =
-        namespaces.iter().map(|it| (it, Value::Null)).collect();
+    let mut pending: BTreeMap<_, _> = namespaces.iter().map(|name| (name, None)).collect();
     let mut has_succeeded = true;
     let mut next_reminder = clock::now() + PROGRESS_MESSAGE_INTERVAL;
     while !pending.is_empty() {
@@ -131,56 +137,66 @@ pub(super) async fn wait_for_migrations(
                 DEFAULT_GROUP_MEMBER_NAME,
             )
             .await?;
-            let (migration, subject) = (&status["migration"], format!("migration of {namespace}"));
-            if status.is_object() && migration.is_null() {
+            let subject = format!("migration of {namespace}");
+            if status.as_ref().is_some_and(|status| status.migration.is_none()) {
                 continue;
             }
+            let status = status.unwrap_or_default();
             if let Some(reason) = find_rejection(&status).filter(|_| goal == Goal::Plaintext) {
                 try_println!("{subject}: skipped, so open connections may break: {reason}");
                 continue;
             }
-            let Err(state) = check_condition(&status, CONDITION_MIGRATED) else {
+            let Err(mut state) = check_condition(&status.conditions, CONDITION_MIGRATED) else {
                 try_println!("{subject}: done");
                 continue;
             };
-            let state = steps::describe_in(&state);
+            let migration = status.migration.as_ref();
             let has_reason =
-                |reason: &str| array_items(&status["conditions"]).any(|it| it["reason"] == reason);
+                |reason: &str| status.conditions.iter().any(|condition| condition.reason == reason);
+            if let Some(running) = migration.filter(|migration| migration.failure.is_none())
+                && !has_reason(REASON_RELEASED)
+            {
+                state = steps::describe_progress(running);
+            }
+            let problems = status.health.iter().flat_map(|health| &health.problems);
+            for problem in problems.filter(|problem| problem.severity == Severity::Error) {
+                state = format!("{state}; {}", problem.message);
+            }
+            let step = migration.map(|migration| migration.step);
             if goal == Goal::Rehearsed
                 && (has_reason(REASON_REHEARSAL_PASSED) || has_reason(REASON_REHEARSAL_FAILED))
             {
-                let verdict = migration["waitingFor"].as_str().unwrap_or_default();
+                let verdict = migration.map(describe_wait).unwrap_or_default();
                 try_println!(
                     "namespace {namespace}: {}",
                     replace_ips_with_pod_names(connection, verdict).await
                 );
                 has_succeeded &= has_reason(REASON_REHEARSAL_PASSED);
                 continue;
-            } else if migration["lastHandledRetry"].is_string() {
+            } else if migration.is_some_and(|migration| migration.last_handled_retry.is_some()) {
                 runtime::print_error!(
                     "{subject}: {}",
                     replace_ips_with_pod_names(connection, &state).await
                 );
                 return Ok(false);
             } else if now >= deadline {
-                let outlook =
-                    match is_operator_missing(&connection.with_namespace(namespace)).await? {
-                        true => "The migration continues when an operator runs",
-                        false => "The operator continues the migration",
-                    };
+                let outlook = if is_operator_missing(&connection.with_namespace(namespace)).await? {
+                    "The migration continues when an operator runs"
+                } else {
+                    "The operator continues the migration"
+                };
                 runtime::print_error!(
                     "{subject}: timed out: {}. {outlook}",
                     replace_ips_with_pod_names(connection, &state).await
                 );
                 has_succeeded = false;
                 continue;
-            } else if migration["step"] != printed {
-                let step = serde_json::from_value(migration["step"].clone());
+            } else if step != printed {
                 try_println!("{subject}: {}", step.map_or("a new step", steps::describe));
             } else if now >= next_reminder {
                 try_println!("{subject}: {}", replace_ips_with_pod_names(connection, &state).await);
             }
-            pending.insert(namespace, migration["step"].clone());
+            pending.insert(namespace, step);
         }
         if now >= next_reminder {
             next_reminder = now + PROGRESS_MESSAGE_INTERVAL;
@@ -190,51 +206,64 @@ pub(super) async fn wait_for_migrations(
     Ok(has_succeeded)
 }
 
-/// Fetches an object's status. Returns JSON `null` if the status is stale, meaning that
-/// `observedGeneration` differs from `generation`.
-pub(in crate::command::cluster) async fn fetch_current_status<
-    K: NamespacedResource + serde::Serialize,
->(
-    connection: &Connection,
-    name: &str,
-) -> Result<Value, ClusterError> {
-    let object = connection.namespaced_api::<K>().get(name).await;
-    let mut object = json!(
-        object.map_err(ClusterError::wrap_api_error(format!("read {} {name}", K::kind(&()))))?
-    );
-    let is_current = object["status"]["observedGeneration"] == object["metadata"]["generation"];
-    Ok(if is_current { object["status"].take() } else { Value::Null })
+pub(in crate::command::cluster) trait HasObservedGeneration {
+    fn observed_generation(&self) -> i64;
 }
 
-pub(in crate::command::cluster) fn check_condition(status: &Value, kind: &str) -> ReadinessResult {
-    let mut conditions = status["conditions"].as_array().into_iter().flatten();
-    let found = conditions
-        .find(|it| it["type"] == kind)
-        .ok_or("waiting for the operator to update the status")?;
+impl HasObservedGeneration for GetVpnGroupStatus {
+    fn observed_generation(&self) -> i64 {
+        self.observed_generation
+    }
+}
+
+impl HasObservedGeneration for GroupMemberStatus {
+    fn observed_generation(&self) -> i64 {
+        self.observed_generation
+    }
+}
+
+/// Fetches an object's status. Returns `None` until the operator has seen its latest generation.
+pub(in crate::command::cluster) async fn fetch_current_status<K>(
+    connection: &Connection,
+    name: &str,
+) -> Result<Option<K::Status>, ClusterError>
+where
+    K: NamespacedResource + HasStatus<Status: HasObservedGeneration>,
+{
+    let object = connection.namespaced_api::<K>().get(name).await;
+    let mut object =
+        object.map_err(ClusterError::wrap_api_error(format!("read {} {name}", K::kind(&()))))?;
+    let generation = object.meta().generation;
+    Ok(object.status_mut().take_if(|status| Some(status.observed_generation()) == generation))
+}
+
+pub(in crate::command::cluster) fn check_condition(
+    conditions: &[Condition],
+    kind: &str,
+) -> ReadinessResult {
+    let found =
+        find_condition(conditions, kind).ok_or("waiting for the operator to update the status")?;
     // Treat the `HostNetwork` reason as success. Pods with `hostNetwork` can never be members, so
     // waiting would not help.
-    if found["status"] == "True" || found["reason"] == "HostNetwork" {
+    if found.status == "True" || found.reason == "HostNetwork" {
         return Ok(());
     }
-    Err(found["message"].as_str().unwrap_or_default().to_owned())
+    Err(found.message.clone())
 }
 
 /// Checks that a group can admit members. Unlike `Ready`, this does not need every key server,
 /// because one may be on a dead node.
-pub(super) fn check_group_serves(status: &Value) -> ReadinessResult {
+pub(super) fn check_group_serves(conditions: &[Condition]) -> ReadinessResult {
     let parts = [
         CONDITION_KEY_SERVERS_AVAILABLE,
         CONDITION_POLICY_ACCEPTED,
         CONDITION_SIGNING_KEY_READY,
         CONDITION_KEYS_CURRENT,
     ];
-    let lacks_only_key_servers = parts.iter().all(|it| check_condition(status, it).is_ok())
-        && array_items(&status["conditions"])
-            .any(|it| it["type"] == CONDITION_READY && it["reason"] == REASON_PROVISIONING);
-    match lacks_only_key_servers {
-        true => Ok(()),
-        false => check_condition(status, CONDITION_READY),
-    }
+    let lacks_only_key_servers = parts.iter().all(|kind| check_condition(conditions, kind).is_ok())
+        && find_condition(conditions, CONDITION_READY)
+            .is_some_and(|ready| ready.reason == REASON_PROVISIONING);
+    if lacks_only_key_servers { Ok(()) } else { check_condition(conditions, CONDITION_READY) }
 }
 
 pub(super) async fn check_all_pods_registered(
@@ -242,10 +271,9 @@ pub(super) async fn check_all_pods_registered(
     placement: MemberPlacement,
     unready_nodes: &UnreadyNodes,
 ) -> Result<ReadinessResult, ClusterError> {
-    let (mut pods, status) = (
-        list_eligible_pods(connection).await?,
-        fetch_current_status::<GroupMember>(connection, DEFAULT_GROUP_MEMBER_NAME).await?,
-    );
+    let mut pods = list_eligible_pods(connection).await?;
+    let status = fetch_current_status::<GroupMember>(connection, DEFAULT_GROUP_MEMBER_NAME).await?;
+    let status = status.unwrap_or_default();
     let stranded = pods.extract_if(.., |it| {
         let must_join = !runs_member(it) && !is_finished_or_terminating(it);
         (unready_nodes.has_pod(it) && !must_join) || is_stuck_without_network(it)
@@ -253,26 +281,24 @@ pub(super) async fn check_all_pods_registered(
     let stranded: Vec<String> = stranded.map(|it| it.name_any()).collect();
     // The count of registered pods may include stranded ones, and so hide a pod without keys.
     let has_keyless_pod = !stranded.is_empty()
-        && array_items(&status["unhealthy"])
-            .any(|it| !stranded.iter().any(|name| it["podName"] == *name));
-    let (total, registered) = (
-        pods.iter().filter(|it| !is_finished_or_terminating(it)).count() as u64,
-        status["pods"]["registered"].as_u64().unwrap_or(0),
-    );
+        && status.unhealthy.iter().any(|pod| !stranded.contains(&pod.pod_name));
+    let total = pods.iter().filter(|it| !is_finished_or_terminating(it)).count();
+    let registered =
+        status.pods.as_ref().map_or(0, |pods| usize::try_from(pods.registered).unwrap_or(0));
     // Report "not ready" while the pods' traffic is unencrypted. This happens if the pods join an
     // existing group whose rules do not cover them.
-    if let Some(found) = array_items(&status["conditions"])
-        .find(|it| it["type"] == CONDITION_TRAFFIC_UNENCRYPTED && it["status"] == "True")
-    {
-        return Ok(Err(found["message"].as_str().unwrap_or_default().to_owned()));
+    let unencrypted = find_condition(&status.conditions, CONDITION_TRAFFIC_UNENCRYPTED);
+    if let Some(found) = unencrypted.filter(|condition| condition.status == "True") {
+        return Ok(Err(found.message.clone()));
     }
     let outsider = pods.iter().find(|pod| !runs_member(pod) || is_leaving(pod));
     if outsider.is_none() && registered >= total && !has_keyless_pod {
         return Ok(Ok(()));
     }
-    let unhealthy = array_items(&status["unhealthy"])
-        .filter_map(|it| it["podName"].as_str().zip(it["reason"].as_str()))
-        .find(|(name, _)| pods.iter().any(|it| it.name_any() == *name));
+    let unhealthy = status
+        .unhealthy
+        .iter()
+        .find(|entry| pods.iter().any(|pod| pod.name_any() == entry.pod_name));
     let reason = match (outsider, unhealthy) {
         (Some(pod), _) if is_finished_or_terminating(pod) => {
             format!("`{}` is terminating", pod.name_any())
@@ -282,7 +308,9 @@ pub(super) async fn check_all_pods_registered(
             pod.name_any(),
             node_name(pod)
         ),
-        (_, Some((name, reason))) => describe_unhealthy_pod(connection, name, reason).await,
+        (_, Some(entry)) => {
+            describe_unhealthy_pod(connection, &entry.pod_name, &entry.reason).await
+        }
         (Some(pod), _) if placement == MemberPlacement::Sidecar => {
             describe_pod_recreation(connection, pod).await
         }
@@ -302,22 +330,29 @@ async fn describe_unhealthy_pod(connection: &Connection, name: &str, reason: &st
 
 #[cfg(test)]
 mod tests {
+    use operator_core::objects::conditions::{ConditionUpdate, build_conditions, time_from_millis};
+
     use super::*;
 
     #[test]
     fn a_group_serves_with_a_quorum_of_its_key_servers() {
-        let check = |available: &str, reason: &str| {
-            let condition = |kind, status| json!({ "type": kind, "status": status });
-            check_group_serves(&json!({ "conditions": [
-                { "type": "Ready", "status": "False", "reason": reason, "message": "not ready" },
-                condition("KeyServersAvailable", available),
-                condition("PolicyAccepted", "True"),
-                condition("SigningKeyReady", "True"),
-                condition("KeysCurrent", "True"),
-            ] }))
+        let check = |available: bool, reason| {
+            let updates = [
+                ConditionUpdate::new(CONDITION_READY, false, reason, "not ready"),
+                ConditionUpdate::new(CONDITION_KEY_SERVERS_AVAILABLE, available, "", ""),
+                ConditionUpdate::new(CONDITION_POLICY_ACCEPTED, true, "", ""),
+                ConditionUpdate::new(CONDITION_SIGNING_KEY_READY, true, "", ""),
+                ConditionUpdate::new(CONDITION_KEYS_CURRENT, true, "", ""),
+            ];
+            check_group_serves(&build_conditions(
+                &updates,
+                &[],
+                1,
+                &time_from_millis(0).expect("a time"),
+            ))
         };
-        assert_eq!(check("True", "Provisioning"), Ok(()));
-        assert_eq!(check("False", "Provisioning"), Err("not ready".to_owned()));
-        assert_eq!(check("True", "Paused"), Err("not ready".to_owned()));
+        assert_eq!(check(true, "Provisioning"), Ok(()));
+        assert_eq!(check(false, "Provisioning"), Err("not ready".to_owned()));
+        assert_eq!(check(true, "Paused"), Err("not ready".to_owned()));
     }
 }

@@ -44,12 +44,13 @@ impl ClusterSession {
         &self,
         arguments: NamespaceArgs,
     ) -> Result<ExitCode, CommandError> {
-        let (connection, deadline) = (&self.connection, clock::now() + arguments.timeout);
+        let connection = &self.connection;
+        let deadline = clock::now() + arguments.timeout;
         let names = BTreeSet::from_iter(arguments.namespaces);
         let targets = names.iter().map(|it| Target::read(connection, it));
         let targets = try_join_all(targets).await;
         let targets = targets.map_err(ClusterError::into_refusal)?;
-        let targets = Vec::from_iter(targets.into_iter().flatten());
+        let targets: Vec<_> = targets.into_iter().flatten().collect();
         if targets.is_empty() {
             return Err(CommandError::usage_error("nothing to release.\nNothing was changed."));
         }
@@ -59,7 +60,7 @@ impl ClusterSession {
             tried.map_err(ClusterError::into_refusal)?;
         }
         let others = find_other_members(connection, &targets).await?;
-        let names = Vec::from_iter(targets.iter().map(|it| it.namespaced.namespace.clone()));
+        let names: Vec<_> = targets.iter().map(|it| it.namespaced.namespace.clone()).collect();
         try_println!("{}", describe_cost(&names, others.as_deref()));
 
         for member in targets.iter().flat_map(|it| &it.members) {
@@ -136,7 +137,7 @@ async fn find_other_members(
     let namespaces = Api::<Namespace>::all(connection.client.clone());
     // Without this list, the warning merely names too many namespaces.
     let released = namespaces.list(&released).await.into_iter().flatten();
-    let mut released = BTreeSet::from_iter(released.map(|it| it.name_any()));
+    let mut released: BTreeSet<_> = released.map(|it| it.name_any()).collect();
     released.extend(targets.iter().map(|it| it.namespaced.namespace.clone()));
     others.retain(|it| {
         it.spec.host.is_some() || it.namespace().is_some_and(|it| !released.contains(&it))
@@ -179,7 +180,10 @@ async fn record_release(namespaced: &Connection) -> Result<String, ClusterError>
     let api = Api::<Namespace>::all(namespaced.client.clone());
     loop {
         let namespace = get_namespace(namespaced, name).await?;
-        let release = (namespace.labels().get(RELEASED_LABEL).cloned())
+        let release = namespace
+            .labels()
+            .get(RELEASED_LABEL)
+            .cloned()
             .unwrap_or_else(|| clock::since_epoch().as_secs().to_string());
         let patch = json!({ "metadata": {
             "resourceVersion": namespace.metadata.resource_version,
@@ -188,7 +192,7 @@ async fn record_release(namespaced: &Connection) -> Result<String, ClusterError>
                 labels::NAMESPACE_INJECTION_LABEL: labels::INJECTION_DISABLED,
             },
         } });
-        match (api.patch(name, &namespaced.patch_params(), &Patch::Merge(patch))).await {
+        match api.patch(name, &namespaced.patch_params(), &Patch::Merge(patch)).await {
             Err(kube::Error::Api(status)) if status.code == 409 => {}
             patched => {
                 patched.map_err(ClusterError::wrap_api_error("label the namespace"))?;

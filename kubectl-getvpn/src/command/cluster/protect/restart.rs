@@ -6,9 +6,8 @@ use std::time::Instant;
 
 use crds::v1alpha1::{GroupMember, MemberPlacement};
 use kube::ResourceExt;
-use operator_core::objects::list_utils::array_items;
+use operator_core::member_status::node_limitations::CONDITION_PLAINTEXT_AFTER_REBOOT;
 use operator_core::pods::namespace_protection::DEFAULT_GROUP_MEMBER_NAME;
-use operator_core::resources::group_member::node_limitations::CONDITION_PLAINTEXT_AFTER_REBOOT;
 use operator_core::resources::group_member::pods::is_adopted;
 
 use super::nodes::UnreadyNodes;
@@ -25,7 +24,8 @@ pub(super) async fn restart_adopted_pods(
     namespaces: &BTreeSet<String>,
     deadline: Instant,
 ) -> Result<bool, CommandError> {
-    let namespaces = Vec::from_iter(namespaces.iter().map(|name| connection.with_namespace(name)));
+    let namespaces: Vec<_> =
+        namespaces.iter().map(|name| connection.with_namespace(name)).collect();
     restart_workloads(namespaces.clone(), is_adopted, deadline).await?;
     let mut nodes = UnreadyNodes::default();
     for namespaced in &namespaces {
@@ -39,9 +39,9 @@ pub(super) async fn restart_adopted_pods(
             }
             let status =
                 fetch_current_status::<GroupMember>(namespaced, DEFAULT_GROUP_MEMBER_NAME).await?;
-            let mut conditions = array_items(&status["conditions"]);
+            let mut conditions = status.iter().flat_map(|status| &status.conditions);
             if pods.is_empty()
-                && conditions.any(|condition| condition["type"] == CONDITION_PLAINTEXT_AFTER_REBOOT)
+                && conditions.any(|condition| condition.type_ == CONDITION_PLAINTEXT_AFTER_REBOOT)
             {
                 return Ok(Err("waiting for the GroupMember's status".to_owned()));
             }

@@ -2,18 +2,22 @@
 
 use std::collections::BTreeSet;
 
-use crds::v1alpha1::{GetVpnGroup, GroupMember, MigrationStep};
+use crds::v1alpha1::{GetVpnGroup, GroupMember, MigrationStep, Severity};
 use k8s_openapi::api::core::v1::Pod;
 use kube::ResourceExt;
+use operator_core::health::{self, REASON_QUORUM_ON_ONE_NODE};
+use operator_core::link::REASON_PROBES_LOST;
+use operator_core::member_status::node_limitations;
 use operator_core::migration::pods::target_step;
 use operator_core::pods::namespace_protection::{DEFAULT_GROUP_MEMBER_NAME, GroupName};
-use operator_core::resources::group_member::node_limitations;
 use operator_core::resources::group_member::pods::{is_finished, is_leaving, runs_member};
 use operator_core::resources::group_sharing::GroupKey;
 
 use super::nodes::{UnreadyNodes, node_name};
 use super::workloads::{is_stuck_without_network, reason_for_leaving_out};
+use crate::cluster::addresses::replace_ips_with_pod_names;
 use crate::cluster::connection::Connection;
+use crate::cluster::diagnosis;
 use crate::cluster::error::ClusterError;
 use crate::command::CommandError;
 
@@ -26,7 +30,8 @@ pub(super) async fn print_summary(
     let groups = connection.with_namespace(&group.namespace).namespaced_api::<GetVpnGroup>();
     let group = groups.get(&group.name).await;
     let group = group.map_err(ClusterError::wrap_api_error("read the group"))?;
-    let (mut members, mut pods) = (Vec::new(), Vec::<Pod>::new());
+    let mut members = Vec::new();
+    let mut pods = Vec::<Pod>::new();
     for namespace in namespaces {
         let namespaced = connection.with_namespace(namespace);
         let member =
@@ -44,8 +49,21 @@ pub(super) async fn print_summary(
             try_println!("Add --restart to this command to restart their workloads.");
         }
     }
+    let now = diagnosis::unix_now();
+    let mut problems = health::read(&group, now);
+    problems.extend(members.iter().flat_map(|member| health::read(member, now)));
+    // The lines below name pods. This is what they do not cover, and what is about to happen.
+    problems.retain(|problem| {
+        problem.deadline_time.is_some()
+            || [REASON_PROBES_LOST, REASON_QUORUM_ON_ONE_NODE].contains(&&*problem.reason)
+    });
+    for problem in &problems {
+        let level = if problem.needs_attention() { "warning" } else { "note" };
+        let message = replace_ips_with_pod_names(connection, &problem.message).await;
+        runtime::print_error!("{level}: {message}; {}", problem.remedy);
+    }
     try_println!("{}", lines.join("\n"));
-    Ok(is_encrypted)
+    Ok(is_encrypted && problems.iter().all(|problem| problem.severity != Severity::Error))
 }
 
 fn summarize(
@@ -55,7 +73,9 @@ fn summarize(
     unready_nodes: &UnreadyNodes,
 ) -> (Vec<String>, bool) {
     let key = GroupKey::from_group(group);
-    let (mut lines, mut is_encrypted, mut has_members) = (Vec::new(), true, false);
+    let mut lines = Vec::new();
+    let mut is_encrypted = true;
+    let mut has_members = false;
     for pod in pods.iter().filter(|it| !is_finished(it)) {
         let reason = match reason_for_leaving_out(pod) {
             Some(reason) => reason,
@@ -73,7 +93,8 @@ fn summarize(
                 "it has no member yet; run this command again"
             }
         };
-        let (namespace, name) = (pod.namespace().unwrap_or_default(), pod.name_any());
+        let namespace = pod.namespace().unwrap_or_default();
+        let name = pod.name_any();
         lines.push(format!("Pod {namespace}/{name} is left out: {reason}."));
     }
     for member in members {

@@ -49,14 +49,15 @@ impl ClusterSession {
         targets: NamespaceArgs,
         force: bool,
     ) -> Result<ExitCode, CommandError> {
-        let (connection, deadline) = (&self.connection, clock::now() + targets.timeout);
+        let connection = &self.connection;
+        let deadline = clock::now() + targets.timeout;
         let namespaces = BTreeSet::from_iter(targets.namespaces);
         let unprotect = Unprotect::prepare(connection, &namespaces, force).await;
         let unprotect = unprotect.map_err(CommandError::into_refusal)?;
         for namespace in &unprotect.unprotected {
             if unprotect.remaining.is_empty() && unprotect.own.is_empty() {
                 return Err(CommandError::usage_error(format!(
-                    "nothing to undo: `protect` was not used on namespace `{namespace}`.\nNothing was changed."
+                    "nothing to undo: `protect` was not used on namespace `{namespace}`, or is already undone.\nNothing was changed."
                 )));
             }
             try_println!("namespace {namespace}: nothing to undo");
@@ -96,7 +97,7 @@ impl Unprotect {
                 return Err(refuse(lock));
             }
         }
-        (unprotect.check_strict_peers(connection, "Nothing was changed")).await?;
+        unprotect.check_strict_peers(connection, "Nothing was changed").await?;
         if !force
             && let Some(outage) =
                 strict_peers::describe_outage_over_links(connection, &leaving).await
@@ -184,12 +185,13 @@ impl Unprotect {
         if let Some(work) = with_pods.clone().next()
             && is_operator_missing(&work.namespaced).await?
         {
-            let remedy = match work.is_released {
-                true => "the namespace stays released until then".to_owned(),
-                false => format!(
+            let remedy = if work.is_released {
+                "the namespace stays released until then".to_owned()
+            } else {
+                format!(
                     "to turn encryption off without it, run `kubectl getvpn unprotect namespace {} --now`",
                     join(with_pods.map(|work| &work.namespaced.namespace), " ")
-                ),
+                )
             };
             runtime::print_error!("no operator is running, and `unprotect` needs one; {remedy}");
         }
@@ -210,7 +212,7 @@ impl Unprotect {
             );
         }
         let groups = self.remaining.iter().flat_map(|work| &work.groups);
-        for (namespace, name) in BTreeSet::from_iter(groups) {
+        for (namespace, name) in groups.collect::<BTreeSet<_>>() {
             let home = connection.with_namespace(namespace);
             let group = home.namespaced_api().get(name).await.ok();
             let allowed = group.as_ref().and_then(managed_namespace_names);
@@ -245,7 +247,7 @@ async fn stop_encrypting(
     for namespace in &migrating {
         // Operators before 0.4.0 ignore the annotation.
         let patch = json!({ "spec": { "direction": MemberDirection::InboundOnly } });
-        let api = (connection.with_namespace(namespace)).namespaced_api::<GroupMember>();
+        let api = connection.with_namespace(namespace).namespaced_api::<GroupMember>();
         let operation = "change the GroupMember's `direction`";
         connection.merge_patch(&api, DEFAULT_GROUP_MEMBER_NAME, patch, operation).await?;
     }
@@ -271,7 +273,7 @@ async fn leave_groups(
     // Disable sidecar injection so that new pods do not join the group. The GroupMember is deleted
     // later, after the existing pods have left the group.
     let with_pods = remaining.iter().filter(|it| it.has_pods_to_remove());
-    let with_pods = Vec::from_iter(with_pods.map(|it| it.namespaced.clone()));
+    let with_pods: Vec<_> = with_pods.map(|it| it.namespaced.clone()).collect();
     for namespaced in &with_pods {
         disable_injection(namespaced).await?;
     }

@@ -80,10 +80,8 @@ pub(super) async fn remove_membership(
     pod: &Pod,
 ) -> Result<(), ClusterError> {
     let leave = build_removal_patch(pod);
-    let mut patch = match labels::has_opted_out(&pod.metadata) {
-        true => json!({}),
-        false => build_opt_out_patch(true),
-    };
+    let mut patch =
+        if labels::has_opted_out(&pod.metadata) { json!({}) } else { build_opt_out_patch(true) };
     for map in ["labels", "annotations"] {
         for (key, value) in leave["metadata"][map].as_object().into_iter().flatten() {
             patch["metadata"][map][key] = value.clone();
@@ -118,9 +116,9 @@ async fn patch_opt_outs(
     let api = connection.namespaced_api::<Pod>();
     let patches = stream::iter(pods).map(async |pod| {
         let patch = build_opt_out_patch(is_set);
-        (connection.merge_patch(&api, &pod.name_any(), patch, "label a pod").await).map(drop)
+        connection.merge_patch(&api, &pod.name_any(), patch, "label a pod").await.map(drop)
     });
-    (patches.buffer_unordered(MAX_CONCURRENT_PODS).try_collect()).await
+    patches.buffer_unordered(MAX_CONCURRENT_PODS).try_collect().await
 }
 
 fn build_opt_out_patch(is_set: bool) -> Value {
@@ -153,7 +151,8 @@ pub(super) async fn describe_pod_recreation(connection: &Connection, pod: &Pod) 
         );
     };
     let remedy = find_rollout_obstacle(connection, kind, workload).await.unwrap_or_else(|| {
-        let (kind, namespace) = (kind.to_lowercase(), &connection.namespace);
+        let kind = kind.to_lowercase();
+        let namespace = &connection.namespace;
         format!("`kubectl -n {namespace} rollout status {kind}/{workload}` shows its progress")
     });
     format!("{kind} `{workload}` must replace `{name}`; {remedy}")
@@ -217,12 +216,12 @@ pub(in crate::command::cluster) async fn restart_workloads(
         let pods = list_eligible_pods(&connection).await?;
         let outdated =
             pods.iter().filter(|it| !is_finished_or_terminating(it) && needs_restart(it));
-        for (kind, name) in BTreeSet::from_iter(outdated.filter_map(restartable_workload)) {
+        for (kind, name) in outdated.filter_map(restartable_workload).collect::<BTreeSet<_>>() {
             workloads.push((connection.clone(), kind.to_owned(), name.to_owned()));
         }
     }
     let (stateful, stateless): (Vec<_>, Vec<_>) =
-        (workloads.into_iter()).partition(|(_, kind, _)| kind == "StatefulSet");
+        workloads.into_iter().partition(|(_, kind, _)| kind == "StatefulSet");
     let count = u32::try_from(stateful.len()).unwrap_or(u32::MAX).max(1);
     let timeout = deadline.saturating_duration_since(clock::now()) / 2 / count;
     for (connection, kind, name) in &stateful {
@@ -243,7 +242,8 @@ async fn is_rolling_out(connection: &Connection, kind: &str, name: &str) -> bool
     let Ok(workload) = workload_api(connection, kind).get(name).await else {
         return false;
     };
-    let (spec, status) = (&workload.data["spec"], &workload.data["status"]);
+    let spec = &workload.data["spec"];
+    let status = &workload.data["status"];
     let is_complete = status["observedGeneration"].as_i64() == workload.metadata.generation
         && status["updatedReplicas"] == spec["replicas"]
         && status["readyReplicas"] == spec["replicas"];

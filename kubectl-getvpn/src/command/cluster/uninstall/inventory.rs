@@ -85,7 +85,8 @@ impl Inventory {
         let namespaces = list_namespaces(&system).await?;
         let home = namespaces.iter().find(|namespace| namespace.name_any() == system.namespace);
         let pods: Vec<Pod> = system.with_all_namespaces().list(None, "list pods").await?;
-        let opted_out = (pods.iter())
+        let opted_out = pods
+            .iter()
             .filter(|pod| pod.annotations().contains_key(labels::OPTED_OUT_BY_ANNOTATION));
         let mut keys = list_objects(
             &system,
@@ -117,7 +118,8 @@ impl Inventory {
     /// Returns the namespaces that have member pods, or GroupMembers for them.
     pub(super) fn list_protected_namespaces(&self) -> BTreeSet<String> {
         let for_pods = self.members.iter().filter(|member| member.spec.pod_selector.is_some());
-        let used: BTreeSet<_> = (for_pods.filter_map(ResourceExt::namespace))
+        let used: BTreeSet<_> = for_pods
+            .filter_map(ResourceExt::namespace)
             .chain(self.member_pods.iter().filter_map(ResourceExt::namespace))
             .collect();
         let live = self
@@ -133,7 +135,7 @@ impl Inventory {
 
     /// Returns whether `unprotect --now` has been run for the pod's namespace.
     pub(super) fn is_released(&self, pod: &Pod) -> bool {
-        (self.namespaces.iter()).any(|namespace| {
+        self.namespaces.iter().any(|namespace| {
             namespace.metadata.name == pod.metadata.namespace
                 && labels::is_released(&namespace.metadata)
         })
@@ -142,7 +144,10 @@ impl Inventory {
     /// Returns the namespace and name of the Helm releases that getvpn's objects name.
     pub(super) fn list_releases(&self) -> BTreeSet<(&str, &str)> {
         // Anyone can annotate an object in a namespace of their own.
-        let trusted = (self.parts.iter().chain(&self.crds))
+        let trusted = self
+            .parts
+            .iter()
+            .chain(&self.crds)
             .filter(|object| ["", &self.system.namespace].contains(&object.namespace()));
         let releases = trusted.filter_map(|object| {
             let namespace = object.annotation(RELEASE_NAMESPACE_ANNOTATION)?;
@@ -153,7 +158,9 @@ impl Inventory {
 
     /// Returns the namespaces of other operators, which `watchNamespaces` allows.
     pub(super) fn list_other_operators(&self) -> Vec<&str> {
-        let operators = (self.parts.iter())
+        let operators = self
+            .parts
+            .iter()
             .filter(|part| part.resource.kind == "Deployment" && part.name() == OPERATOR_NAME);
         let namespaces = operators.map(Object::namespace);
         namespaces.filter(|namespace| *namespace != self.system.namespace).collect()
@@ -324,7 +331,7 @@ async fn list_objects(
         let objects = ignore_missing_kind(listed, &resource.plural)?.into_iter();
         let objects =
             objects.map(|object| Object { resource: resource.clone(), metadata: object.metadata });
-        Ok::<_, ClusterError>(Vec::from_iter(objects))
+        Ok::<_, ClusterError>(objects.collect::<Vec<_>>())
     };
     let lists = futures::future::try_join_all(kinds.iter().map(list)).await?;
     Ok(lists.into_iter().flatten().collect())
@@ -379,7 +386,7 @@ pub(super) async fn list_labelled_namespaces(
 }
 
 fn filter_labelled(namespaces: &[Namespace]) -> Vec<String> {
-    let labelled = (namespaces.iter()).filter(|namespace| {
+    let labelled = namespaces.iter().filter(|namespace| {
         NAMESPACE_LABELS.iter().any(|key| namespace.labels().contains_key(*key))
     });
     labelled.map(ResourceExt::name_any).collect()
@@ -430,6 +437,6 @@ fn has_level_from_install(namespace: &Namespace) -> bool {
         format!("/f:metadata/f:labels/f:{}", labels::POD_SECURITY_ENFORCE_LABEL.replace('/', "~1"));
     namespace.managed_fields().iter().any(|entry| {
         entry.manager.as_deref() == Some(FIELD_MANAGER)
-            && (entry.fields_v1.as_ref()).is_some_and(|fields| fields.0.pointer(&level).is_some())
+            && entry.fields_v1.as_ref().is_some_and(|fields| fields.0.pointer(&level).is_some())
     })
 }

@@ -86,7 +86,8 @@ fn count_pods(member: &GroupMember) -> i32 {
 
 /// Describes the GroupMember of a host or gateway.
 fn describe_machine(member: &GroupMember) -> Option<String> {
-    let (namespace, name) = (member.namespace()?, member.name_any());
+    let namespace = member.namespace()?;
+    let name = member.name_any();
     if member.metadata.deletion_timestamp.is_some() {
         None
     } else if member.spec.host.is_some() {
@@ -136,7 +137,9 @@ async fn describe_other_members(
 }
 
 fn has_network_rules(found: &Inventory, group: GroupKey<'_>) -> bool {
-    let mut rules = (found.associations.iter())
+    let mut rules = found
+        .associations
+        .iter()
         .filter(|association| GroupKey::from_association(association) == group)
         .flat_map(|association| &association.spec.rules);
     rules.any(|rule| {

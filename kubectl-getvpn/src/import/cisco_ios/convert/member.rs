@@ -164,7 +164,8 @@ fn add_interface_fields(
     let interfaces = interfaces.get(..MAX_INTERFACES).unwrap_or(interfaces);
     let linux_name = |index: usize| format!("eth{index}");
     for (index, interface) in interfaces.iter().enumerate() {
-        let (name, renamed) = (&interface.name, linux_name(index));
+        let name = &interface.name;
+        let renamed = linux_name(index);
         let message = format!(
             "interface {name} is imported as {renamed}; replace that with the interface's name on the host"
         );

@@ -58,7 +58,8 @@ impl DeviceParser<'_> {
 
     /// Parses an `object-group network NAME` block.
     pub(super) fn parse_network_group(&mut self, statement: &Statement) {
-        let (groups, name) = (&mut self.device.object_groups, statement.last_word());
+        let groups = &mut self.device.object_groups;
+        let name = statement.last_word();
         for line in statement.children.iter().filter(|it| !it.word_is(0, "description")) {
             let group = groups.entry(name.to_owned()).or_default();
             if line.word_is(0, "group-object") {

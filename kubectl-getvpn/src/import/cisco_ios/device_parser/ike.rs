@@ -113,7 +113,8 @@ impl DeviceParser<'_> {
         let Some(line) = remote.next_back() else {
             return;
         };
-        let (ike, pre_shared) = (&mut self.device.ike, line.word_is(2, "pre-share"));
+        let ike = &mut self.device.ike;
+        let pre_shared = line.word_is(2, "pre-share");
         if pre_shared {
             ike.pre_shared_key_lines.push(line.line);
         }

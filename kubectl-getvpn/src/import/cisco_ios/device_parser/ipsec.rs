@@ -71,7 +71,8 @@ impl DeviceParser<'_> {
 /// Parses `seconds N`, `days N`, `kilobytes N` or `kilobytes disable` into `lifetimes`. Returns
 /// `None` for other input.
 fn parse_lifetime(statement: &Statement, at: usize, lifetimes: &mut SaLifetimes) -> Option<()> {
-    let (line, number) = (statement.line, statement.parse_word::<i64>(at + 1));
+    let line = statement.line;
+    let number = statement.parse_word::<i64>(at + 1);
     match statement.word(at).to_ascii_lowercase().as_str() {
         "seconds" => lifetimes.seconds = Some((line, number?)),
         "days" => lifetimes.seconds = Some((line, number?.checked_mul(86_400)?)),

@@ -103,8 +103,8 @@ pub(super) fn source_addresses_of_node(
     if !first_host_of_each_pod_cidr(own_node).any(|it| next_hops.contains(&it)) {
         sources.retain(|it| first_host_of_each_pod_cidr(node).all(|first| first != *it));
     }
-    let of_cilium = (view.plugin_policies()).and_then(|found| found.node_addresses.get(name));
-    sources.extend((of_cilium.into_iter().flatten()).filter(|address| !is_pod_ip(**address)));
+    let of_cilium = view.plugin_policies().and_then(|found| found.node_addresses.get(name));
+    sources.extend(of_cilium.into_iter().flatten().filter(|address| !is_pod_ip(**address)));
     if name == location.node {
         sources.extend(next_hops.iter().filter(|it| !is_pod_ip(**it)));
     }

@@ -24,10 +24,10 @@ pub fn build_for_host(view: &View<'_>, name: &HostName) -> Result<Configuration,
     let (member, spec, key, group) = accepted().ok_or_else(|| {
         NotReady::new("the host's GroupMember is not accepted; see its conditions")
     })?;
-    let mut membership = membership::resolve(view, member, group, &|_| Vec::new())?;
+    let mut membership = membership::resolve(view, member, group, false, &|_| Vec::new())?;
     membership.links.extend(link::list_active(group).filter(|link| {
         let scope = link::scope(link);
-        (host::networks(member).iter()).all(|network| scope.is_local(network.addr()))
+        host::networks(member).iter().all(|network| scope.is_local(network.addr()))
     }));
     let addresses = host::addresses(member);
     let identity = PodIdentity { name: &name.unique_name(), namespace, addresses: &addresses };
@@ -56,6 +56,7 @@ pub fn build_for_host(view: &View<'_>, name: &HostName) -> Result<Configuration,
     certificates.duration_seconds = certificates.duration_seconds.min(spec.certificate_seconds);
     Ok(Configuration {
         policies_too_large: None,
+        address_count: 0,
         response,
         certificate_groups: vec![issuer],
         links: membership.links.into_iter().cloned().collect(),

@@ -1,7 +1,6 @@
 //! Finds the key servers, exceptions and multicast receivers of one GroupMember.
 
 use std::borrow::Cow;
-use std::collections::BTreeSet;
 use std::net::IpAddr;
 
 use crds::v1alpha1::{GetVpnGroup, GroupMember, MulticastDelivery, PodFlow};
@@ -23,30 +22,34 @@ pub(super) fn resolve<'a>(
     view: &View<'a>,
     member: &'a GroupMember,
     group: &'a GetVpnGroup,
+    replicates_to_roster: bool,
     node_addresses: &dyn Fn(&str) -> Vec<IpAddr>,
 ) -> Result<Membership<'a>, NotReady> {
     let key = GroupKey::from_group(group);
     let name = &key_server_owner_group_name(group);
     let owner = GroupKey { name, ..key };
-    let host = (view.group(owner))
+    let host = view
+        .group(owner)
         .ok_or_else(|| NotReady::new(format!("GetVpnGroup `{owner}` does not exist")))?;
     let selector = labels::for_key_server_pods(owner.name);
-    let key_servers =
-        (view.identities(Selection::Role(key.namespace, labels::ROLE_KEY_SERVER)).into_iter())
-            .filter(|pod| {
-                !pod.is_terminating
-                    && !pod.addresses.is_empty()
-                    && labels::contains_all(&pod.labels, &selector)
+    let key_servers = view
+        .identities(Selection::Role(key.namespace, labels::ROLE_KEY_SERVER))
+        .into_iter()
+        .filter(|pod| {
+            !pod.is_terminating
+                && !pod.addresses.is_empty()
+                && labels::contains_all(&pod.labels, &selector)
+        })
+        .filter_map(|pod| {
+            Some(KeyServerPod {
+                ordinal: names::parse_pod_ordinal(owner.name, &pod.name)?,
+                addresses: pod.addresses.clone(),
             })
-            .filter_map(|pod| {
-                Some(KeyServerPod {
-                    ordinal: names::parse_pod_ordinal(owner.name, &pod.name)?,
-                    addresses: pod.addresses.clone(),
-                })
-            });
+        });
     // An unrelated Service with the same name might not lead to the group's key servers.
     let expected = build::build_common_metadata(owner.name, &host.uid().unwrap_or_default());
-    let service = (view.service(key.namespace, &names::registration_service_name(owner.name)))
+    let service = view
+        .service(key.namespace, &names::registration_service_name(owner.name))
         .filter(|(service, _)| ownership::is_owned_by_operator(&expected, &service.metadata));
 
     let direction = direction_for_pod_config(group, member);
@@ -62,9 +65,11 @@ pub(super) fn resolve<'a>(
         key_servers: key_servers.collect(),
         service_addresses: service
             .map_or_else(Vec::new, |(service, _)| cluster_ips_of_service(service)),
-        receivers: match group.spec.multicast_delivery == MulticastDelivery::HeadEndReplication {
-            true => member_addresses(view, key),
-            false => Vec::new(),
+        receivers: match group.spec.multicast_delivery {
+            MulticastDelivery::HeadEndReplication if !replicates_to_roster => {
+                Some(member_addresses(view, key))
+            }
+            _ => None,
         },
     })
 }
@@ -80,23 +85,29 @@ fn resolve_bypass_pods<'a>(
     }
     let own = member.namespace().unwrap_or_default();
     let namespaces = view.watched_namespaces();
-    let members = BTreeSet::from_iter(member_addresses(view, GroupKey::from_member(member)));
+    let group = GroupKey::from_member(member);
     let list_addresses = |flow: &PodFlow| {
         let mut addresses = Vec::new();
         for (name, _) in
-            (namespaces.iter()).filter(|(name, labels)| selects_namespace(flow, &own, name, labels))
+            namespaces.iter().filter(|(name, labels)| selects_namespace(flow, &own, name, labels))
         {
-            let pods = view.identities(Selection::Namespace(name)).into_iter();
+            // Other pods of the namespace then cause no new configuration to be built.
+            let label = flow.pod_selector.iter().flat_map(|selector| &selector.match_labels).next();
+            let selection = match label {
+                Some((key, value)) => Selection::Label(name, key, value),
+                None => Selection::Namespace(name),
+            };
+            let pods = view.identities(selection).into_iter();
             for pod in pods.filter(|pod| !pod.is_finished && selects_pod(flow, &pod.labels)) {
                 addresses.extend(&pod.addresses);
                 let node = pod.node.as_deref().filter(|_| pod.uses_host_network);
                 addresses.extend(node.into_iter().flat_map(node_addresses));
             }
         }
-        addresses.retain(|address| !members.contains(address));
+        addresses.retain(|address| !groups::has_active_address(view, group, *address));
         addresses
     };
-    let peers = Vec::from_iter(member.spec.bypass_pods.iter().map(list_addresses));
+    let peers: Vec<_> = member.spec.bypass_pods.iter().map(list_addresses).collect();
     Cow::Owned(convert_bypass_pods_to_cidrs(member, &peers))
 }
 

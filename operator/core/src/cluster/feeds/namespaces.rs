@@ -11,7 +11,9 @@ use crate::cluster::index::{Index, Reads, Selection, ValidatedNamespace, View};
 use crate::cluster::services::list_dnat_candidates;
 use crate::feed::{AdmittedWorkload, NamespaceState, is_node_ready, remaining_node_grace};
 use crate::migration::refused_sources::list_refused_sources;
+use crate::pods::network_policies::NamespacePolicies;
 use crate::pods::services::build_streamed_services;
+use crate::resources::filtering::enforces_network_policies;
 use crate::resources::group_member::pods::is_unready_only_for_member;
 use crate::resources::group_sharing::GroupKey;
 
@@ -24,6 +26,8 @@ pub(super) struct NamespaceSources {
 
 struct Source {
     reads: Reads,
+    /// What `NamespaceState::policies` depends on, which changes far less often.
+    policy_reads: Reads,
     settings: Arc<ValidatedNamespace>,
     /// The time at which a fallback endpoint's node has been unready for too long.
     expires_at: Option<Instant>,
@@ -57,6 +61,17 @@ impl NamespaceSources {
             old.pods
                 .retain(|_| source.is_some_and(|source| Arc::ptr_eq(&source.settings, &settings)));
             let (mut state, expires_at) = build_state(&view, name, old.pods);
+            let policy_reads = match source {
+                Some(source) if !index.has_changed(&source.policy_reads) => {
+                    state.policies = old.policies;
+                    source.policy_reads.clone()
+                }
+                _ => {
+                    let view = index.view(now);
+                    state.policies = Arc::new(build_policies(&view, name));
+                    view.into_reads()
+                }
+            };
             over_budget.extend(
                 (&list_over_budget(&state) - &reported)
                     .into_iter()
@@ -65,8 +80,10 @@ impl NamespaceSources {
             self.revision += 1;
             state.revision = Some(self.revision);
             states.insert(name.to_owned(), state);
-            let reads = view.into_reads();
-            self.sources.insert(name.to_owned(), Source { reads, settings, expires_at });
+            let mut reads = view.into_reads();
+            reads.extend(&policy_reads);
+            self.sources
+                .insert(name.to_owned(), Source { reads, policy_reads, settings, expires_at });
         }
         over_budget
     }
@@ -85,6 +102,20 @@ fn list_over_budget(state: &NamespaceState) -> BTreeSet<String> {
     affected.filter_map(|service| service.over_budget.clone()).collect()
 }
 
+fn build_policies(view: &View<'_>, name: &str) -> NamespacePolicies {
+    let settings = view.settings(name);
+    let members = &settings.resources().members;
+    let is_enforced = members.iter().any(|member| {
+        enforces_network_policies(member, settings.catalog().find_referenced_group(member))
+    });
+    // The pods of a deleted GroupMember keep their configuration.
+    if is_enforced || members.is_empty() {
+        NamespacePolicies::new(name, view.network_policies(name))
+    } else {
+        NamespacePolicies::default()
+    }
+}
+
 /// `known` has the earlier results for the same settings.
 fn build_state(
     view: &View<'_>,
@@ -93,12 +124,13 @@ fn build_state(
 ) -> (NamespaceState, Option<Instant>) {
     let settings = view.settings(name);
     let admissions = settings.admissions(name);
-    let mut known =
-        BTreeMap::from_iter(known.into_iter().map(|pod| (Arc::as_ptr(&pod.workload), pod)));
-    let pods = (view.pods(Selection::Namespace(name)).into_iter()).filter_map(|pod| {
+    let mut known: BTreeMap<_, _> =
+        known.into_iter().map(|pod| (Arc::as_ptr(&pod.workload), pod)).collect();
+    let pods = view.pods(Selection::Namespace(name)).into_iter().filter_map(|pod| {
         known.remove(&Arc::as_ptr(pod)).or_else(|| AdmittedWorkload::from_pod(pod, &admissions))
     });
-    let pods = Vec::from_iter(pods.chain(view.hosts(name).filter_map(AdmittedWorkload::from_host)));
+    let pods: Vec<_> =
+        pods.chain(view.hosts(name).filter_map(AdmittedWorkload::from_host)).collect();
 
     let mut fallbacks = BTreeSet::new();
     let mut expires_at = None;
@@ -160,6 +192,8 @@ fn build_state(
         pods,
         services,
         is_released,
+        labels: view.known_labels(name),
+        policies: Arc::default(),
         revision: None,
     };
     (state, expires_at)

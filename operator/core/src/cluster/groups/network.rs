@@ -27,14 +27,12 @@ pub fn default_ip_blocks(view: &View<'_>, group: &GetVpnGroup) -> Option<IpBlock
     }
     let found = view.plugin_policies()?;
     // An upgrade must not change the result of the operators that took Tetragon for Cilium.
-    let is_cilium = match status.is_some_and(|status| status.observed_generation >= 0) {
-        true => found.serves_cilium_group(),
-        false => found.serves_cilium_endpoints(),
+    let is_cilium = if status.is_some_and(|status| status.observed_generation >= 0) {
+        found.serves_cilium_group()
+    } else {
+        found.serves_cilium_endpoints()
     };
-    Some(match is_cilium {
-        true => IpBlockMatching::ExceptPods,
-        false => IpBlockMatching::AllAddresses,
-    })
+    Some(if is_cilium { IpBlockMatching::ExceptPods } else { IpBlockMatching::AllAddresses })
 }
 
 /// Returns whether the group encrypts unicast with peers that it knows only by their address.
@@ -48,7 +46,7 @@ fn has_address_rules(view: &View<'_>, group: &GetVpnGroup) -> bool {
             && multicast_destination(rule).is_none()
     };
     group.spec.external_key_servers.is_some()
-        || (own.flat_map(|association| &association.spec.rules)).any(is_by_address)
+        || own.flat_map(|association| &association.spec.rules).any(is_by_address)
 }
 
 /// Returns the networks in which the pods of `namespace` have peers that encrypt and are not pods.
@@ -144,10 +142,10 @@ pub fn observe_announcements<'a>(
         Member {
             name: format!("{}/{}", member.namespace, member.name),
             step: view.report(&member.uid).map(|report| report.announcements),
-            has_other_groups: (joined.iter()).any(|other| GroupKey::from_member(other) != key),
+            has_other_groups: joined.iter().any(|other| GroupKey::from_member(other) != key),
         }
     };
-    let mut members = Vec::from_iter(running.chain(list_hosts(view, key)).map(describe));
+    let mut members: Vec<_> = running.chain(list_hosts(view, key)).map(describe).collect();
     let mut reliance = describe_reliance(view, group);
     // A linked site counts as its two members that are furthest apart.
     for link in link::list_active(group) {

@@ -17,7 +17,7 @@ pub(super) fn group(mut group: GetVpnGroup) -> GetVpnGroup {
     group.status = group.status.map(|mut status| {
         // No pod may report anything new when another namespace is locked out, so this condition
         // is what makes GroupMembers update their own.
-        (status.conditions).retain(|condition| condition.type_ == CONDITION_PLAINTEXT_DROPPED);
+        status.conditions.retain(|condition| condition.type_ == CONDITION_PLAINTEXT_DROPPED);
         GetVpnGroupStatus {
             observed_generation: status.observed_generation.min(0),
             flow_announcements: status.flow_announcements,
@@ -25,7 +25,7 @@ pub(super) fn group(mut group: GetVpnGroup) -> GetVpnGroup {
             ip_blocks: status.ip_blocks,
             links: status.links.into_iter().map(link).collect(),
             conditions: status.conditions,
-            key_servers: (status.key_servers).filter(|servers| servers.formations_lost > 0).map(
+            key_servers: status.key_servers.filter(|servers| servers.formations_lost > 0).map(
                 |servers| KeyServersStatus {
                     formations_lost: servers.formations_lost,
                     replicas: 0,
@@ -45,6 +45,7 @@ pub(super) fn group(mut group: GetVpnGroup) -> GetVpnGroup {
             admissions: None,
             enforcement: Vec::new(),
             interruptions: Vec::new(),
+            health: None,
             on_deletion: None,
             members: None,
             sender_ids: None,
@@ -76,6 +77,7 @@ pub(super) fn member(mut member: GroupMember) -> GroupMember {
     member.metadata.resource_version = None;
     if let Some(status) = &mut member.status {
         status.unhealthy.clear();
+        status.health = None;
         status.exposure = None;
         status.traffic = None;
     }
@@ -85,7 +87,7 @@ pub(super) fn member(mut member: GroupMember) -> GroupMember {
 /// Keeps what reaches the GroupMember's pods or their peers.
 pub(super) fn member_settings(mut member: GroupMember) -> GroupMember {
     let settings = member.status.take().map(|mut status| {
-        (status.conditions).retain(|condition| condition.type_ == CONDITION_GATEWAY);
+        status.conditions.retain(|condition| condition.type_ == CONDITION_GATEWAY);
         GroupMemberStatus {
             observed_generation: 0,
             conditions: status.conditions,
@@ -93,6 +95,7 @@ pub(super) fn member_settings(mut member: GroupMember) -> GroupMember {
             migration: status.migration.map(progress),
             leaving: status.leaving,
             network_policies: status.network_policies,
+            health: None,
             pods: None,
             unhealthy: Vec::new(),
             exposure: None,
@@ -111,6 +114,7 @@ pub(super) fn member_settings(mut member: GroupMember) -> GroupMember {
 
 fn progress(mut status: MigrationStatus) -> MigrationStatus {
     status.waiting_for = None;
+    status.waiting_reason = None;
     status.failure = None;
     status.unstable_pods.clear();
     for held_back in &mut status.held_back {

@@ -67,7 +67,7 @@ impl PodIndexes {
             }
         }
         if self.vacant.len() + self.labels.len() > self.prune_at {
-            (self.vacant).retain(|_, vacant| now < vacant.since + FORMER_MEMBER_TIMEOUT);
+            self.vacant.retain(|_, vacant| now < vacant.since + FORMER_MEMBER_TIMEOUT);
             self.labels.retain(|labels| Arc::strong_count(labels) > 1);
             self.prune_at = 2 * (self.vacant.len() + self.labels.len());
         }

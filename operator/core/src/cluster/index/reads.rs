@@ -15,6 +15,8 @@ pub enum Selection<'a> {
     Name(&'a str, &'a str),
     /// The pods of a namespace that have this `getvpn.dev/role`.
     Role(&'a str, &'a str),
+    /// The pods of a namespace that have a label with this key and value.
+    Label(&'a str, &'a str, &'a str),
     /// The pods that the GroupMember with this namespace and name selects, or has injected.
     GroupMember(&'a str, &'a str),
     Node(&'a str),
@@ -94,7 +96,7 @@ impl Counters {
     }
 
     pub(super) fn has_changed(&self, reads: &Reads) -> bool {
-        (reads.0.iter()).any(|read| self.by_slot[read.slot as usize] != read.count)
+        reads.0.iter().any(|read| self.by_slot[read.slot as usize] != read.count)
     }
 }
 
@@ -119,6 +121,10 @@ impl Reads {
     #[must_use]
     pub fn without_volatile(&self) -> Self {
         Self(self.0.iter().filter(|read| !read.is_volatile).copied().collect())
+    }
+
+    pub(super) fn count(&self) -> usize {
+        self.0.len()
     }
 
     pub(super) fn compact(mut self) -> Self {

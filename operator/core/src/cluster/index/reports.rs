@@ -27,6 +27,8 @@ pub enum ReportSource {
 pub(super) struct Reports {
     /// By UID.
     latest: BTreeMap<String, (MemberReport, ReportSource, Instant)>,
+    /// By UID: until when a member last sent plaintext because it had failed open.
+    pub(super) exposed_until: BTreeMap<String, Instant>,
     next_sweep: Option<Instant>,
 }
 
@@ -35,6 +37,10 @@ impl Reports {
         let (report, source, received_at) = self.latest.get(uid)?;
         (now <= *received_at + MAX_REPORT_AGE).then_some((report, *source))
     }
+}
+
+pub(super) fn is_exposed(report: &MemberReport) -> bool {
+    report.groups.iter().any(|group| group.exposed)
 }
 
 impl Index {
@@ -48,10 +54,14 @@ impl Index {
         if self.reports.get(&pod.uid, now) != Some((&report, source)) {
             self.record_activity(&pod.uid);
         }
-        let Reports { latest, next_sweep } = &mut self.reports;
+        let Reports { latest, exposed_until, next_sweep } = &mut self.reports;
         if next_sweep.is_none_or(|at| at <= now) {
             latest.retain(|_, (.., received_at)| now <= *received_at + MAX_REPORT_AGE);
+            exposed_until.retain(|uid, _| latest.contains_key(uid));
             *next_sweep = Some(now + MAX_REPORT_AGE);
+        }
+        if is_exposed(&report) || latest.get(&pod.uid).is_some_and(|(old, ..)| is_exposed(old)) {
+            exposed_until.insert(pod.uid.clone(), now);
         }
         latest.insert(pod.uid.clone(), (report, source, now));
     }

@@ -33,11 +33,11 @@ pub(super) type Participants = BTreeMap<String, Option<Arc<Labels>>>;
 
 /// Returns `old` if it is equal to `new`.
 fn reuse<T: PartialEq>(old: Option<&Arc<T>>, new: T) -> Arc<T> {
-    (old.filter(|old| ***old == new).cloned()).unwrap_or_else(|| Arc::new(new))
+    old.filter(|old| ***old == new).cloned().unwrap_or_else(|| Arc::new(new))
 }
 
 fn list_applying<'a, K: Resource + 'a>(objects: impl Iterator<Item = &'a Arc<K>>) -> Vec<Arc<K>> {
-    Vec::from_iter(objects.filter(|object| is_in_effect(object.meta())).cloned())
+    objects.filter(|object| is_in_effect(object.meta())).cloned().collect::<Vec<_>>()
 }
 
 impl Index {
@@ -45,11 +45,11 @@ impl Index {
         let groups = &mut self.namespace_mut(namespace).groups;
         let old = groups.remove(name);
         let new = new.map(|group| StoredGroup {
-            has_record: (group.status.as_ref()).is_some_and(|status| status.admissions.is_some()),
+            has_record: group.status.as_ref().is_some_and(|status| status.admissions.is_some()),
             admissions: recorded_admissions(&group).map(<[_]>::to_vec),
             settings: reuse(old.as_ref().map(|old| &old.settings), normalize::group(group)),
         });
-        let is_same = (old.as_ref().zip(new.as_ref())).is_some_and(|(old, new)| {
+        let is_same = old.as_ref().zip(new.as_ref()).is_some_and(|(old, new)| {
             Arc::ptr_eq(&old.settings, &new.settings)
                 && old.admissions == new.admissions
                 && old.has_record == new.has_record
@@ -81,7 +81,7 @@ impl Index {
         }
         let old = members.remove(name);
         let host =
-            (new.as_ref().filter(|member| member.spec.host.is_some())).map(Workload::from_host);
+            new.as_ref().filter(|member| member.spec.host.is_some()).map(Workload::from_host);
         members.extend(new.map(|member| {
             let settings = normalize::member_settings(member.clone());
             let stored = StoredMember {
@@ -104,8 +104,8 @@ impl Index {
     pub(super) fn refresh_all_resources(&mut self) {
         let groups = self.namespaces.values().flat_map(|objects| objects.groups.values());
         let recorded = groups.flat_map(|group| &group.admissions).flatten();
-        let names = (self.namespaces.keys()).chain(recorded.map(|entry| &entry.namespace));
-        for name in BTreeSet::from_iter(names.cloned()) {
+        let names = self.namespaces.keys().chain(recorded.map(|entry| &entry.namespace));
+        for name in names.cloned().collect::<BTreeSet<_>>() {
             self.refresh_resources(&name);
             self.remove_if_empty(&name);
         }
@@ -143,7 +143,7 @@ impl Index {
     ) -> NamespaceResources {
         let members = || resources.members.iter().map(AsRef::as_ref);
         let labels = self.labels_of(name);
-        for key in BTreeSet::from_iter(members().map(GroupKey::from_member)) {
+        for key in members().map(GroupKey::from_member).collect::<BTreeSet<_>>() {
             if let Some(group) = self.find_group(key)
                 && key.namespace != name
                 && self.is_listed(key.namespace)
@@ -151,7 +151,8 @@ impl Index {
                 && allows_namespace(group, name, &labels)
             {
                 let home = self.namespaces.get(key.namespace).into_iter();
-                let associations = (home.flat_map(|objects| objects.associations.values()))
+                let associations = home
+                    .flat_map(|objects| objects.associations.values())
                     .filter(|association| GroupKey::from_association(association) == key);
                 resources.shared_associations.extend(list_applying(associations));
                 resources.shared_groups.push(Arc::clone(group));
@@ -170,16 +171,20 @@ impl Index {
         let labels = self.labels_of(name);
         let objects = self.namespaces.get(name).into_iter();
         let members = objects.flat_map(|objects| objects.members.values());
-        let referenced =
-            BTreeSet::from_iter(members.map(|member| GroupKey::from_member(&member.settings)));
-        let mut new = BTreeMap::from_iter(referenced.into_iter().map(|key| {
-            let is_allowed =
-                (self.find_group(key)).is_some_and(|group| allows_namespace(group, name, &labels));
-            (
-                (key.namespace.to_owned(), key.name.to_owned()),
-                is_allowed.then(|| Arc::clone(&labels)),
-            )
-        }));
+        let referenced: BTreeSet<_> =
+            members.map(|member| GroupKey::from_member(&member.settings)).collect();
+        let mut new: BTreeMap<_, _> = referenced
+            .into_iter()
+            .map(|key| {
+                let is_allowed = self
+                    .find_group(key)
+                    .is_some_and(|group| allows_namespace(group, name, &labels));
+                (
+                    (key.namespace.to_owned(), key.name.to_owned()),
+                    is_allowed.then(|| Arc::clone(&labels)),
+                )
+            })
+            .collect();
         for group in new.keys() {
             self.participants.entry(group.clone()).or_default();
         }

@@ -38,7 +38,7 @@ impl NamespaceResources {
         fn records(
             all: &NamespaceResources,
         ) -> impl Iterator<Item = (*const GetVpnGroup, &Admission)> {
-            (all.admissions.iter()).map(|(group, entry)| (Arc::as_ptr(group), entry))
+            all.admissions.iter().map(|(group, entry)| (Arc::as_ptr(group), entry))
         }
         are_same(&self.groups, &other.groups)
             && are_same(&self.associations, &other.associations)

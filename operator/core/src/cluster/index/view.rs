@@ -7,12 +7,14 @@ use std::sync::{Arc, LazyLock, PoisonError};
 
 use crds::enrolment::MemberReport;
 use crds::feed::FORMER_MEMBER_TIMEOUT;
+use crds::member_config::network_policies::Allowed;
 use crds::v1alpha1::{GetVpnGroup, GroupMember, LinkStatus};
 use ipnet::IpNet;
 use k8s_openapi::api::core::v1::{Node, Service};
 use k8s_openapi::api::discovery::v1::EndpointSlice;
 use k8s_openapi::api::networking::v1::NetworkPolicy;
 
+use super::address_rules::ListKey;
 use super::reads::{Key, Reads, Selection};
 use super::reports::ReportSource;
 use super::settings::ValidatedNamespace;
@@ -106,13 +108,15 @@ impl<'a> View<'a> {
         groups.find(|group| GroupKey::from_group(group) == key).map(AsRef::as_ref)
     }
 
-    /// Returns whether the group has seen pods of `namespace` encrypt, or keeps no such record.
-    pub fn has_encrypted(&self, key: GroupKey<'_>, namespace: &str) -> bool {
+    /// Returns whether the group has seen pods of `namespace` encrypt, or `None` if it has no such
+    /// record, as before its first status.
+    pub fn has_encrypted(&self, key: GroupKey<'_>, namespace: &str) -> Option<bool> {
         self.read(Key::Admissions(key.namespace, key.name));
-        self.objects(key.namespace).groups.get(key.name).is_some_and(|group| {
-            let mut admissions = group.admissions.iter().flatten();
-            !group.has_record || admissions.any(|entry| entry.namespace == namespace)
-        })
+        let Some(group) = self.objects(key.namespace).groups.get(key.name) else {
+            return Some(false);
+        };
+        let mut admissions = group.admissions.iter().flatten();
+        group.has_record.then(|| admissions.any(|entry| entry.namespace == namespace))
     }
 
     /// Returns whether the group's `status.admissions` has any entry.
@@ -140,8 +144,8 @@ impl<'a> View<'a> {
         key: GroupKey<'_>,
     ) -> impl Iterator<Item = (&'a str, Option<&'a Arc<Labels>>)> + use<'a> {
         self.read(Key::Participants(key.namespace, key.name));
-        let found = (self.index.participants).get(&(key.namespace.to_owned(), key.name.to_owned()));
-        (found.into_iter().flatten()).map(|(name, labels)| (name.as_str(), labels.as_ref()))
+        let found = self.index.participants.get(&(key.namespace.to_owned(), key.name.to_owned()));
+        found.into_iter().flatten().map(|(name, labels)| (name.as_str(), labels.as_ref()))
     }
 
     /// Returns a namespace's GroupMembers with their conditions, including those being deleted.
@@ -160,7 +164,8 @@ impl<'a> View<'a> {
         let members = &self.objects(namespace).members;
         let from = (namespace.to_owned(), String::new());
         let hosts = self.index.hosts.range(from.clone()..);
-        (hosts.take_while(move |((other, _), _)| *other == from.0))
+        hosts
+            .take_while(move |((other, _), _)| *other == from.0)
             .filter_map(|((_, name), host)| Some((&*members.get(name)?.settings, host)))
     }
 
@@ -195,7 +200,7 @@ impl<'a> View<'a> {
         let in_namespace = |name| self.objects(name).pods.values();
         match selection {
             Selection::All => {
-                (index.namespaces.values()).flat_map(|objects| objects.pods.values()).collect()
+                index.namespaces.values().flat_map(|objects| objects.pods.values()).collect()
             }
             Selection::Namespace(name) => in_namespace(name).collect(),
             Selection::Name(namespace, name) => {
@@ -204,11 +209,15 @@ impl<'a> View<'a> {
             Selection::Role(namespace, role) => {
                 in_namespace(namespace).filter(|pod| pod.role() == Some(role)).collect()
             }
+            Selection::Label(namespace, key, value) => in_namespace(namespace)
+                .filter(|pod| pod.labels.get(key).is_some_and(|found| found == value))
+                .collect(),
             Selection::GroupMember(namespace, name) => {
                 let all = &self.settings(namespace).catalog().members;
                 let is_named =
                     |member: &&GroupMember| member.metadata.name.as_deref() == Some(name);
-                (in_namespace(namespace).filter(|pod| pod.group_members(all).iter().any(is_named)))
+                in_namespace(namespace)
+                    .filter(|pod| pod.group_members(all).iter().any(is_named))
                     .collect()
             }
             Selection::Node(name) => index.pods.by_node.get(name).into_iter().flatten().collect(),
@@ -222,7 +231,10 @@ impl<'a> View<'a> {
     pub fn vacant_addresses(&self) -> Vec<VacantAddress> {
         self.read(Key::Workloads(Selection::All));
         let is_complete = self.options().watch_namespaces.is_empty();
-        (self.index.pods.vacant.values())
+        self.index
+            .pods
+            .vacant
+            .values()
             .filter(|vacant| is_complete && self.now.instant < vacant.since + FORMER_MEMBER_TIMEOUT)
             .cloned()
             .collect()
@@ -259,6 +271,16 @@ impl<'a> View<'a> {
         Some(self.index.reports.get(uid, self.now.instant)?.0)
     }
 
+    /// Returns the last Unix time at which the member with `uid` had failed open.
+    pub fn last_exposure(&self, uid: &str) -> Option<i64> {
+        if self.report(uid).is_some_and(super::reports::is_exposed) {
+            return Some(self.now.seconds());
+        }
+        let until = self.index.reports.exposed_until.get(uid)?;
+        let age = self.now.instant.saturating_duration_since(*until);
+        Some(self.now.seconds() - age.as_secs().cast_signed())
+    }
+
     /// Returns the member's report if it is current and says that the member is not ready.
     pub fn current_failure(&self, uid: &str) -> Option<&'a MemberReport> {
         self.read(Key::Report(uid));
@@ -285,7 +307,10 @@ impl<'a> View<'a> {
     ) -> Option<(&'a Service, Vec<&'a EndpointSlice>)> {
         self.read(Key::Service(namespace, name));
         let objects = self.objects(namespace);
-        let slices = (objects.slices.values().map(AsRef::as_ref))
+        let slices = objects
+            .slices
+            .values()
+            .map(AsRef::as_ref)
             .filter(|slice| labels::get(&slice.metadata, SERVICE_NAME_LABEL) == Some(name));
         Some((objects.services.get(name)?, slices.collect()))
     }
@@ -309,6 +334,27 @@ impl<'a> View<'a> {
         });
         self.reads.borrow_mut().extend(reads);
         Arc::clone(found)
+    }
+
+    /// Calls `resolve` unless its last result for `key` still holds.
+    pub(in crate::cluster) fn cached_address_rules(
+        &self,
+        key: ListKey,
+        resolve: impl FnOnce(&View<'_>) -> Vec<Allowed>,
+    ) -> Arc<[Allowed]> {
+        let mut cache = self.index.address_rules.lock().unwrap_or_else(PoisonError::into_inner);
+        if let Some((reads, rules)) = cache.get(&key)
+            && !self.index.has_changed(reads)
+        {
+            self.reads.borrow_mut().extend(reads);
+            return Arc::clone(rules);
+        }
+        let view = self.index.view(self.now);
+        let rules = Arc::from(resolve(&view));
+        let reads = view.into_reads();
+        self.reads.borrow_mut().extend(&reads);
+        cache.insert(key, reads, Arc::clone(&rules));
+        rules
     }
 
     pub fn service_networks(&self) -> &'a BTreeSet<IpNet> {

@@ -22,14 +22,17 @@ use crate::workload::Workload;
 
 /// The caller adds the operator's CAs.
 pub fn build_site_state(view: &View<'_>, group: &GetVpnGroup, link: &LinkStatus) -> SiteState {
-    let (key, scope) = (GroupKey::from_group(group), link::scope(link));
+    let key = GroupKey::from_group(group);
+    let scope = link::scope(link);
     let declared = group.spec.links.iter().find(|entry| entry.name == link.link.name);
     let (site, entry) = group.spec.site.as_ref().zip(declared).unwrap_or((&link.site, &link.link));
     let local_addresses = |addresses: &[IpAddr]| {
-        Vec::from_iter(addresses.iter().copied().filter(|address| scope.is_local(*address)))
+        addresses.iter().copied().filter(|address| scope.is_local(*address)).collect::<Vec<_>>()
     };
     let operator_labels = labels::from_pairs(&OPERATOR_POD_LABELS);
-    let operators = (view.identities(Selection::Namespace(key.namespace)).into_iter())
+    let operators = view
+        .identities(Selection::Namespace(key.namespace))
+        .into_iter()
         .filter(|pod| pod.is_active() && labels::contains_all(&pod.labels, &operator_labels));
     let mut state = SiteState {
         networks: site.networks.clone(),
@@ -49,27 +52,30 @@ pub fn build_site_state(view: &View<'_>, group: &GetVpnGroup, link: &LinkStatus)
     let mut add = |state: &mut SiteState, member: &Workload| {
         let addresses = local_addresses(&member.addresses);
         let name = format!("{}/{:.226}", member.namespace, member.owner);
-        (state.members).extend(addresses.iter().map(|address| (*address, name.clone())));
+        state.members.extend(addresses.iter().map(|address| (*address, name.clone())));
         if member.is_active() && member.is_running && view.is_on_ready_node(member) {
             probe_targets.extend(addresses);
         }
     };
-    let encrypting = (groups::list_linked_hosts(view, key, &scope)).filter(|host| {
+    let encrypting = groups::list_linked_hosts(view, key, &scope).filter(|host| {
         let members = &view.settings(&host.namespace).catalog().members;
-        (host.group_members(members).iter()).all(|member| current_step(member) > InboundOnly)
+        host.group_members(members).iter().all(|member| current_step(member) > InboundOnly)
     });
     for host in encrypting {
         add(&mut state, host);
         let networks = host.networks.iter().filter(|network| single_address(network).is_none());
         state.gateway_networks.extend(networks);
     }
-    let (namespaces, group_name) = (groups::list_namespaces(view, key), key.to_string());
+    let namespaces = groups::list_namespaces(view, key);
+    let group_name = key.to_string();
     for namespace in namespaces.iter().filter(|name| !view.is_released(name)) {
         let admissions = view.settings(namespace).admissions(namespace);
         for pod in view.pods(Selection::Namespace(namespace)) {
             let groups =
                 AdmittedWorkload::from_pod(pod, &admissions).map(|admitted| admitted.groups);
-            if (groups.iter().flatten())
+            if groups
+                .iter()
+                .flatten()
                 .any(|(name, step)| *name == group_name && *step > InboundOnly)
             {
                 add(&mut state, pod);
@@ -94,7 +100,7 @@ pub fn build_site_state(view: &View<'_>, group: &GetVpnGroup, link: &LinkStatus)
 pub(in crate::cluster) fn build_feed(view: &View<'_>, group: &GetVpnGroup) -> FeedLinks {
     let mut feed = FeedLinks::default();
     for (link, step) in
-        (link::list(group).iter()).filter_map(|link| Some((link, link.progress.step?)))
+        link::list(group).iter().filter_map(|link| Some((link, link.progress.step?)))
     {
         let mut state = LinkState::new(link::group_id(link), link::scope(link), step);
         let contact = view.contact(link);
@@ -106,10 +112,8 @@ pub(in crate::cluster) fn build_feed(view: &View<'_>, group: &GetVpnGroup) -> Fe
                 state.probe_targets.clone_from(&remote.probe_targets)
             }
             Some(remote) => {
-                let list: &mut BTreeMap<_, Vec<_>> = match is_stale {
-                    true => &mut feed.endpoints.stale,
-                    false => &mut feed.endpoints.current,
-                };
+                let list: &mut BTreeMap<_, Vec<_>> =
+                    if is_stale { &mut feed.endpoints.stale } else { &mut feed.endpoints.current };
                 for (name, endpoints) in &remote.endpoints {
                     list.entry(name.clone()).or_default().extend(endpoints);
                 }

@@ -61,8 +61,10 @@ impl<'a> Members<'a> {
         link: &'a LinkStatus,
         remote: Option<&'a SiteState>,
     ) -> Self {
-        let (key, scope) = (GroupKey::from_group(group), link::scope(link));
-        let pods = (groups::list_pods(view, key).into_iter())
+        let key = GroupKey::from_group(group);
+        let scope = link::scope(link);
+        let pods = groups::list_pods(view, key)
+            .into_iter()
             .filter(|pod| pod.is_active() && !view.is_released(&pod.namespace));
         let hosts = groups::list_linked_hosts(view, key, &scope).map(|host| &host.identity);
         let observe = |identity: &'a Identity| {
@@ -101,20 +103,27 @@ impl<'a> Members<'a> {
             |member: &Member<'_>| member.report.is_some_and(|report| report.links.is_none());
         let is_outside = |member: &Member<'_>| {
             let is_linked = |address: &&IpAddr| {
-                (self.scope.remote.iter())
+                self.scope
+                    .remote
+                    .iter()
                     .any(|network| network.addr().is_ipv4() == address.is_ipv4())
             };
-            (member.identity.addresses.iter().filter(is_linked))
+            member
+                .identity
+                .addresses
+                .iter()
+                .filter(is_linked)
                 .any(|address| !self.scope.is_local(*address))
         };
         let text = "these members are too old for links; upgrade the node agents, and restart the pods that have a sidecar";
-        let unfit = (self.name_all(text, is_old)).or_else(|| {
+        let unfit = self.name_all(text, is_old).or_else(|| {
             self.name_all("`site.networks` lacks the addresses of these pods", is_outside)
         });
         let is_unknown =
             |member: &Member<'_>| member.report.is_none() && self.age(member) > NEW_POD_SECONDS;
         let unknown = || self.name_all("waiting for the reports of", is_unknown);
-        (unfit.map(|message| (REASON_MEMBERS_UNFIT, message)))
+        unfit
+            .map(|message| (REASON_MEMBERS_UNFIT, message))
             .or_else(|| Some((REASON_MIGRATING, unknown()?)))
     }
 
@@ -154,16 +163,23 @@ impl<'a> Members<'a> {
                 message,
             ));
         }
-        if step > InboundOptional {
-            return None;
-        }
-        let lost = |problem| matches!(problem, MigrationProblem::Unanswered(MAX_LOST_PROBES..));
-        if let Some(pairs) = self.describe_problems("encrypted packets do not pass", lost) {
+        let text = "encrypted packets do not pass";
+        let lost = if step > InboundOptional {
+            self.describe_dead_paths(text)
+        } else {
+            self.describe_problems(text, |problem| {
+                matches!(problem, MigrationProblem::Unanswered(MAX_LOST_PROBES..))
+            })
+        };
+        if let Some(pairs) = lost {
             let message = format!(
                 "{pairs}. Allow UDP port 4500 between the pod networks, and keep the nodes from masquerading traffic to {}. Node agents do that unless the network plugin uses eBPF; otherwise set `nonMasqueradeCIDRs`, or your plugin's equivalent",
                 join(&self.scope.remote, ", ")
             );
             return Some((REASON_PROBES_LOST, message));
+        }
+        if step > InboundOptional {
+            return None;
         }
         let hold = self.group.spec.migration.clone().unwrap_or_default().hold_seconds;
         let seconds = match step {
@@ -202,9 +218,23 @@ impl<'a> Members<'a> {
         let remote = self.remote?;
         let mut pairs = BTreeSet::new();
         for (member, report) in self.reports() {
-            let problems = (report.problems.iter())
+            let problems = report
+                .problems
+                .iter()
                 .filter(|(peer, problem)| remote.members.contains_key(peer) && matches(*problem));
             pairs.extend(problems.map(|(peer, _)| format!("{} with {peer}", member.name())));
+        }
+        describe(text, pairs)
+    }
+
+    /// Describes the remote members that do not respond over an established link.
+    fn describe_dead_paths(&self, text: &str) -> Option<String> {
+        let remote = self.remote?;
+        let mut pairs = BTreeSet::new();
+        for (member, report) in self.reports() {
+            let unanswered = report.paths.iter().flat_map(|paths| &paths.unanswered);
+            let lost = unanswered.filter(|(peer, _)| remote.members.contains_key(peer));
+            pairs.extend(lost.map(|(peer, _)| format!("{} with {peer}", member.name())));
         }
         describe(text, pairs)
     }
@@ -220,7 +250,7 @@ impl<'a> Members<'a> {
                 flow.reason == ExposureReason::Migrating && i64::from(*idle) < window_seconds
             };
             let flows = report.flows.iter().filter(is_active).map(|(flow, _)| flow);
-            let flows = Vec::from_iter(flows.filter(|flow| is_outsider(flow.peer)));
+            let flows: Vec<_> = flows.filter(|flow| is_outsider(flow.peer)).collect();
             found.extend(
                 flows.iter().map(|flow| format!("{} (not a member)", describe_flow(&name, flow))),
             );

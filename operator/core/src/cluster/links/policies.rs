@@ -8,7 +8,7 @@ use crds::feed::FlowDirection::{Inbound, Outbound};
 use crds::v1alpha1::{GetVpnGroup, LinkStatus};
 use ipnet::IpNet;
 
-use crate::cluster::configuration::network_policies::resolve_policies;
+use crate::cluster::configuration::network_policies::{build_policies, resolve_addresses};
 use crate::cluster::groups;
 use crate::cluster::index::{Selection, View};
 use crate::link;
@@ -36,7 +36,8 @@ pub(super) fn list_warnings(
     let Some(remote) = remote.filter(|_| link.progress.step.is_some()) else {
         return warnings.into_iter().collect();
     };
-    let (key, scope) = (GroupKey::from_group(group), link::scope(link));
+    let key = GroupKey::from_group(group);
+    let scope = link::scope(link);
     let remedy = format!("allow the `ipBlock` {}", join(&scope.remote, ", "));
     let namespaces = groups::list_namespaces(view, key);
     let mut ports = Vec::new();
@@ -53,7 +54,10 @@ pub(super) fn list_warnings(
             if !pod.is_member_pod() || !pod.is_active() || !workloads.insert(&pod.owner) {
                 continue;
             }
-            let Ok(Ok(policies)) = resolve_policies(view, pod, &[key], || true) else {
+            let Ok(Ok(policies)) = build_policies(view, pod, &[key], || true) else {
+                continue;
+            };
+            let Ok(policies) = resolve_addresses(view, policies, &[key]) else {
                 continue;
             };
             let workload = format!("`{namespace}/{:.253}`", pod.owner);
@@ -69,8 +73,8 @@ pub(super) fn list_warnings(
                     ));
                 }
                 let refuses_site = |endpoint: &SocketAddr| {
-                    let clients = (remote.members.keys().copied())
-                        .chain(scope.remote.iter().map(IpNet::addr));
+                    let clients =
+                        remote.members.keys().copied().chain(scope.remote.iter().map(IpNet::addr));
                     let may_connect = |client: IpAddr| {
                         policies.allows(Inbound, client, protocol, endpoint.port())
                     };

@@ -1,28 +1,28 @@
 //! Decides the status of the GroupMember of a gateway or VM.
 
 use std::collections::BTreeMap;
+use std::slice;
 
 use crds::v1alpha1::{GroupMember, GroupMemberStatus};
 use ipnet::IpNet;
 use kube::ResourceExt;
 
-use super::MemberInputs;
 use super::migration::AcceptedMember;
+use super::{MemberInputs, complete_health};
 use crate::cluster::index::{Selection, View};
 use crate::feed::PodState;
+use crate::member_status::host::HostObservation;
+use crate::member_status::policy_coverage::build_unencrypted_traffic_condition;
+use crate::member_status::{
+    CONDITION_INJECTION_ALLOWED, CONDITION_POLICY_IN_SYNC, CONDITION_VERSION_CURRENT,
+    MemberStatusInputs, compute_status_with_conditions,
+};
 use crate::objects::conditions::{CONDITION_SECURITY_REDUCED, ConditionUpdate};
 use crate::pods::node_context::pod_location_for_node;
 use crate::pods::services::cluster_ips_of_service;
 use crate::resources::group::Rejection;
-use crate::resources::group_member::policy_coverage::{
-    PodAddresses, build_unencrypted_traffic_condition,
-};
-use crate::resources::group_member::status::{
-    CONDITION_INJECTION_ALLOWED, CONDITION_POLICY_IN_SYNC, CONDITION_VERSION_CURRENT,
-    MemberStatusInputs, compute_status_with_conditions,
-};
 use crate::resources::group_sharing::{GroupKey, is_cross_namespace};
-use crate::resources::host::{self, HostObservation};
+use crate::resources::host;
 use crate::traffic::ledgers::Ledgers;
 use crate::workload::Workload;
 
@@ -42,15 +42,16 @@ pub fn plan_host(
     let settings = view.settings(&workload.namespace);
     let roster = topic.map_or_else(Vec::new, |topic| topic.pod_states(view.now.instant));
     let rejection = settings.borrow_dependent().validation.rejection("GroupMember", &workload.name);
-    let rejection =
-        (rejection.cloned()).or_else(|| check_new_addresses(view, member, &roster).err());
+    let rejection = rejection.cloned().or_else(|| check_new_addresses(view, member, &roster).err());
     let policy = settings.policy(key.name);
 
     let name = host::current_name(member);
     let is_silent = roster.iter().all(|state| state.uid != workload.uid || state.is_silent());
     let observed = HostObservation {
         member,
-        is_registered: (inputs.registered.zip(name))
+        is_registered: inputs
+            .registered
+            .zip(name)
             .map(|(rows, name)| rows.contains_key(&name.identity())),
         is_silent: is_silent && host::is_on_roster(member),
         report: view.report(&workload.uid).cloned(),
@@ -72,31 +73,24 @@ pub fn plan_host(
     // The first step is written together with `joinTime`, so no member sees the host without one.
     let has_joined = host_status.as_ref().is_some_and(|status| status.join_time.is_some());
     let own = [&workload];
-    let accepted =
-        (group.zip(policy).filter(|_| has_joined)).map(|(group, policy)| AcceptedMember {
-            view,
-            topic,
-            member,
-            group,
-            policy: Some(policy),
-            pods: &own,
-            unjoined: &[],
-            terminating: &[],
-        });
+    let accepted = group.zip(policy).filter(|_| has_joined).map(|(group, policy)| AcceptedMember {
+        view,
+        topic,
+        member,
+        group,
+        policy: Some(policy),
+        pods: &own,
+        unjoined: &[],
+        terminating: &[],
+    });
     let mut migration = member.migration().cloned();
     if let Some(accepted) = &accepted {
         migration = accepted.next_migration_status(None);
         conditions.extend(accepted.build_migration_conditions(migration.as_ref()));
         conditions.extend(accepted.build_peer_conditions());
-        let addresses = PodAddresses {
-            pod: workload.name.clone(),
-            addresses: workload.networks.iter().map(IpNet::addr).collect(),
-        };
-        conditions.extend(
-            (accepted.policy).and_then(|policy| {
-                build_unencrypted_traffic_condition(policy, member, &[addresses])
-            }),
-        );
+        conditions.extend(accepted.policy.and_then(|policy| {
+            build_unencrypted_traffic_condition(policy, member, slice::from_ref(&workload))
+        }));
     }
     conditions.push(observed.build_registered_condition(migration.as_ref()));
 
@@ -117,10 +111,11 @@ pub fn plan_host(
         host: host_status,
         migration,
         exposure: accepted.as_ref().and_then(AcceptedMember::build_exposure_status),
-        traffic: accepted.and_then(|accepted| accepted.build_traffic_status(ledgers)),
+        traffic: accepted.as_ref().and_then(|accepted| accepted.build_traffic_status(ledgers)),
         ..compute_status_with_conditions(&inputs, conditions)
     };
-    (status.conditions).retain(|condition| !POD_CONDITIONS.contains(&condition.type_.as_str()));
+    status.conditions.retain(|condition| !POD_CONDITIONS.contains(&condition.type_.as_str()));
+    complete_health(view, member, accepted.as_ref(), &mut status);
     status
 }
 
@@ -152,7 +147,7 @@ fn check_new_addresses(
         services.flat_map(cluster_ips_of_service).map(|address| (address.into(), "a Service")),
     );
     let others = view.members(&member.namespace().unwrap_or_default());
-    host::check_overlaps(member, &Vec::from_iter(others.map(AsRef::as_ref)), used)?;
+    host::check_overlaps(member, &others.map(AsRef::as_ref).collect::<Vec<_>>(), used)?;
     let outdated =
         roster.iter().filter(|pod| pod.report.is_some_and(|(report, _)| !report.supports_hosts));
     host::check_support(member, outdated.map(|pod| (pod.namespace, pod.name)))

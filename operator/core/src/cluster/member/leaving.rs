@@ -6,7 +6,7 @@ use kube::ResourceExt;
 
 use crate::cluster::index::View;
 use crate::link;
-use crate::migration::{format_problem_and_affected_objects, networks};
+use crate::migration::{Check, format_problem_and_affected_objects, networks, wait_for, wait_if};
 use crate::objects::conditions::ConditionUpdate;
 use crate::resources::deletion::{
     CONDITION_LEAVING, StrictPeers, UNPROTECT_ANNOTATION, UNPROTECT_FORCE, describe_lock,
@@ -35,14 +35,14 @@ impl Departure<'_> {
     pub(super) fn advance(&self) -> (LeavingPhase, ConditionUpdate) {
         let current = self.member.leaving();
         let (phase, blocker) = match current {
-            None => (Waiting, None),
-            Some(Waiting) => next(Waiting, StoppingEncryption, self.find_reason_to_encrypt()),
+            None => (Waiting, Ok(())),
+            Some(Waiting) => next(Waiting, StoppingEncryption, self.check_encryption_may_stop()),
             Some(StoppingEncryption) => next(
                 StoppingEncryption,
                 RemovingMembers,
-                (self.describe_unfinished_steps()).or_else(|| self.describe_strict_peers()),
+                self.check_steps().and_then(|()| self.check_strict_peers()),
             ),
-            Some(_) => next(RemovingMembers, Left, self.describe_remaining_members()),
+            Some(_) => next(RemovingMembers, Left, wait_for(self.describe_remaining_members())),
         };
         let summary = match phase {
             Waiting => "the pods still encrypt",
@@ -51,8 +51,8 @@ impl Departure<'_> {
             _ => "the pods have left the group",
         };
         let message = match blocker {
-            Some(blocker) => format!("{summary}; {blocker}"),
-            None => summary.to_owned(),
+            Err(blocker) => format!("{summary}; {}", blocker.message),
+            Ok(()) => summary.to_owned(),
         };
         (phase, ConditionUpdate::new(CONDITION_LEAVING, true, leaving_reason(phase), message))
     }
@@ -68,8 +68,7 @@ impl Departure<'_> {
     fn is_encrypting(&self) -> bool {
         self.view.group(GroupKey::from_member(self.member)).is_some()
             && !self.view.is_released(self.namespace())
-            && (self.member.migration())
-                .is_none_or(|status| status.step > MigrationStep::InboundOnly)
+            && self.member.migration().is_none_or(|status| status.step > MigrationStep::InboundOnly)
     }
 
     fn is_evicted(&self) -> bool {
@@ -78,63 +77,63 @@ impl Departure<'_> {
         group.is_some_and(|group| !allows_namespace(group, self.namespace(), &labels))
     }
 
-    fn find_reason_to_encrypt(&self) -> Option<String> {
+    fn check_encryption_may_stop(&self) -> Check {
         if !self.is_encrypting() {
-            return None;
+            return Ok(());
         }
         if unprotect_request(self.member).is_none()
             && let Some(deleted) = &self.member.metadata.deletion_timestamp
         {
             let deadline = deleted.0.as_second() + PRUNE_DELAY_SECONDS;
-            if self.view.now.seconds() < deadline {
-                return Some("waiting whether they are deleted too".to_owned());
-            }
+            wait_if(self.view.now.seconds() < deadline, "waiting whether they are deleted too")?;
             // Later pods do not count, because constant churn would hold the deletion forever.
             let terminating = self.list_pods().filter(|pod| {
                 pod.is_terminating
                     && self.view.is_on_ready_node(pod)
-                    && (pod.created.as_ref())
-                        .is_none_or(|created| created.0.as_second() <= deadline)
+                    && pod.created.as_ref().is_none_or(|created| created.0.as_second() <= deadline)
             });
             let names = terminating.map(|pod| format!("`{}`", pod.name));
-            if let reason @ Some(_) =
-                format_problem_and_affected_objects("waiting for terminating pods", names)
-            {
-                return reason;
-            }
+            wait_for(format_problem_and_affected_objects("waiting for terminating pods", names))?;
         }
-        self.list_pods().next()?;
+        if self.list_pods().next().is_none() {
+            return Ok(());
+        }
         let Some(group) = self.group else {
             // One commit can remove both. The evicted pods have no traffic that steps would save.
-            return (!self.is_evicted()).then(|| "the group refuses this GroupMember, so its pods cannot step back; see the condition Stalled".to_owned());
+            return wait_if(
+                !self.is_evicted(),
+                "the group refuses this GroupMember, so its pods cannot step back; see the condition Stalled",
+            );
         };
         if !self.has_steps {
             let is_plain = networks::target_step(group) == MigrationStep::InboundOnly
                 && networks::migration_status(group).is_none_or(|status| status.from.is_none());
-            return (!is_plain).then(|| "rules with CIDRs cannot be turned off for single pods; set `direction: ReceiveOnly` in the group first".to_owned());
+            return wait_if(
+                !is_plain,
+                "rules with CIDRs cannot be turned off for single pods; set `direction: ReceiveOnly` in the group first",
+            );
         }
-        describe_lock(group, self.namespace()).or_else(|| self.describe_strict_peers()).or_else(
-            || self.member.migration().is_none().then(|| "waiting for the first step".to_owned()),
-        )
+        wait_for(describe_lock(group, self.namespace()))?;
+        self.check_strict_peers()?;
+        wait_if(self.member.migration().is_none(), "waiting for the first step")
     }
 
     /// Names only the namespaces of other tenants, because a tenant can read the message.
-    fn describe_strict_peers(&self) -> Option<String> {
+    fn check_strict_peers(&self) -> Check {
         if unprotect_request(self.member) == Some(UNPROTECT_FORCE)
             || self.list_pods().next().is_none()
         {
-            return None;
+            return Ok(());
         }
         let over_links =
-            (self.group.iter()).flat_map(|group| link::list_connections(self.member, group));
-        if let Some(outage) = format_problem_and_affected_objects(
+            self.group.iter().flat_map(|group| link::list_connections(self.member, group));
+        let outage = format_problem_and_affected_objects(
             "linked clusters would drop connections that were used in the last hour",
             over_links,
-        ) {
-            return Some(format!(
-                "{outage}; remove the link, or annotate this GroupMember `{UNPROTECT_ANNOTATION}={UNPROTECT_FORCE}`"
-            ));
-        }
+        );
+        wait_for(outage.map(|outage| format!(
+            "{outage}; remove the link, or annotate this GroupMember `{UNPROTECT_ANNOTATION}={UNPROTECT_FORCE}`"
+        )))?;
         let staying = self
             .peers
             .iter()
@@ -144,19 +143,20 @@ impl Departure<'_> {
         let outage = format_problem_and_affected_objects(
             "they have called namespaces with `outsiders: Deny` in the last hour",
             called.iter().map(|name| format!("`{name}`")),
-        )?;
-        Some(format!(
+        );
+        wait_for(outage.map(|outage| format!(
             "{outage}; set `outsiders: Allow` there, or add `bypassPods` there and annotate this GroupMember `{UNPROTECT_ANNOTATION}={UNPROTECT_FORCE}`"
-        ))
+        )))
     }
 
-    fn describe_unfinished_steps(&self) -> Option<String> {
+    fn check_steps(&self) -> Check {
         if self.group.is_none() || !self.has_steps {
-            return self.find_reason_to_encrypt();
+            return self.check_encryption_may_stop();
         }
-        let status = self.member.migration()?;
-        (status.step > MigrationStep::InboundOnly || status.from.is_some())
-            .then(|| "see the condition Migrated".to_owned())
+        let is_unfinished = self.member.migration().is_some_and(|status| {
+            status.step > MigrationStep::InboundOnly || status.from.is_some()
+        });
+        wait_if(is_unfinished, "see the condition Migrated")
     }
 
     fn describe_remaining_members(&self) -> Option<String> {
@@ -182,10 +182,6 @@ impl Departure<'_> {
     }
 }
 
-fn next(
-    current: LeavingPhase,
-    following: LeavingPhase,
-    blocker: Option<String>,
-) -> (LeavingPhase, Option<String>) {
-    (if blocker.is_some() { current } else { following }, blocker)
+fn next(current: LeavingPhase, following: LeavingPhase, check: Check) -> (LeavingPhase, Check) {
+    (if check.is_ok() { following } else { current }, check)
 }

@@ -33,7 +33,7 @@ const NETWORK_TIMEOUT_SECONDS: i64 = 30;
 
 /// Returns whether a scheduled pod has waited so long for its network that nothing waits for it.
 pub(super) fn is_stuck(view: &View<'_>, pod: &Workload) -> bool {
-    let age = (pod.created.as_ref()).map(|created| view.now.seconds() - created.0.as_second());
+    let age = pod.created.as_ref().map(|created| view.now.seconds() - created.0.as_second());
     // Without the kubelet's word, the pod may run while the API server was down.
     pod.has_lost_sandbox
         && pod.addresses.is_empty()
@@ -63,7 +63,7 @@ impl AcceptedMember<'_> {
     }
 
     pub(super) fn has_member_to_member_rule(&self) -> bool {
-        (self.policy).is_none_or(|policy| policy.rules().any(Rule::is_between_members))
+        self.policy.is_none_or(|policy| policy.rules().any(Rule::is_between_members))
     }
 
     pub(super) fn has_only_networks(&self) -> bool {
@@ -83,7 +83,7 @@ impl AcceptedMember<'_> {
         pods::target_step(self.group, self.member) > MigrationStep::InboundOnly
     }
 
-    fn pod_state(&self, pod: &Workload) -> Option<PodState<'_>> {
+    pub(super) fn pod_state(&self, pod: &Workload) -> Option<PodState<'_>> {
         self.topic?.pod_state(&pod.uid, self.view.now.instant)
     }
 
@@ -92,7 +92,9 @@ impl AcceptedMember<'_> {
         self.group.spec.migration.is_some()
             && self.is_for_pods()
             && self.should_encrypt()
-            && (self.member.migration())
+            && self
+                .member
+                .migration()
                 .is_none_or(|status| status.step == MigrationStep::InboundOnly)
     }
 
@@ -116,7 +118,11 @@ impl AcceptedMember<'_> {
         // A host has traffic before it joins, and a pod after it leaves, so both take the steps.
         let is_host = member.spec.host.is_some();
         let default = (is_host || should_leave(member)).then(Migration::default);
-        let spec = (group.spec.migration.as_ref().or(default.as_ref()))
+        let spec = group
+            .spec
+            .migration
+            .as_ref()
+            .or(default.as_ref())
             .filter(|_| self.is_for_pods() && !self.has_only_networks())?;
         let planner = MigrationPlanner {
             spec,
@@ -132,9 +138,12 @@ impl AcceptedMember<'_> {
             plugin_policies.filter(|condition| condition.reason == REASON_NOT_ENFORCED);
         let key = GroupKey::from_group(group);
 
-        let list_stale_endpoints = |step| match step > MigrationStep::InboundOnly && !is_host {
-            true => self.list_stale_endpoints(),
-            false => BTreeSet::new(),
+        let list_stale_endpoints = |step| {
+            if step > MigrationStep::InboundOnly && !is_host {
+                self.list_stale_endpoints()
+            } else {
+                BTreeSet::new()
+            }
         };
 
         let Some(status) = member.migration() else {
@@ -143,8 +152,10 @@ impl AcceptedMember<'_> {
             }
             // A migration starts with plaintext, so a recreated GroupMember whose pods encrypt skips
             // it. A member alone proves nothing: `unprotect` leaves sidecars on dead nodes behind.
-            let encrypts = self.pods.iter().any(|pod| pod.is_active())
-                && view.has_encrypted(key, self.namespace());
+            let recorded = view.has_encrypted(key, self.namespace());
+            // An injected pod that still waits for its first keys has never encrypted.
+            let encrypts =
+                self.pods.iter().any(|pod| pod.is_active() && recorded.unwrap_or(pod.is_running));
             let has_plain_pods = self.unjoined.iter().any(|pod| not_joined.contains(&pod.name));
             let needs_steps = has_plain_pods || is_rehearsal || plugin_policies.is_some();
             let mut first = planner.initial_status(is_released || (needs_steps && !encrypts));
@@ -175,7 +186,7 @@ impl AcceptedMember<'_> {
             not_joined: &not_joined,
             terminating: &terminating,
             stale_endpoints: &list_stale_endpoints(status.step),
-            roster: &(self.topic).map_or_else(Vec::new, |topic| topic.pod_states(view.now.instant)),
+            roster: &self.topic.map_or_else(Vec::new, |topic| topic.pod_states(view.now.instant)),
             unready_nodes: &unready_nodes.map(ResourceExt::name_any).collect(),
             network_policies: &view.network_policies(self.namespace()),
             plugin_policies: plugin_policies.map(|condition| condition.message.as_str()),
@@ -183,17 +194,14 @@ impl AcceptedMember<'_> {
             active_outsiders: member.spec.active_outsiders,
             is_recorded: !is_host && view.is_recorded(key, member),
         };
-        Some(match is_released {
-            true => inputs.follow_release(),
-            false => inputs.advance(),
-        })
+        Some(if is_released { inputs.follow_release() } else { inputs.advance() })
     }
 
     /// A pod can run before its status says so. One on an unready node counts too, because it would
     /// join without steps.
     fn list_pods_without_member(&self) -> Vec<String> {
         let unreachable =
-            (self.pods.iter()).filter(|pod| !pod.is_terminating && self.is_unreachable(pod));
+            self.pods.iter().filter(|pod| !pod.is_terminating && self.is_unreachable(pod));
         // An agent adds a pod whenever it starts, but a pod without a sidecar never gets one.
         let joins_later = |pod: &Workload| {
             (pod.kind == Kind::OnNode || has_node_placement(self.member))
@@ -225,8 +233,8 @@ impl AcceptedMember<'_> {
             pod.is_terminating && (is_behind || self.is_unreachable(pod))
         });
         // The feed may not have seen yet that such a pod has stopped.
-        let unblocked = (self.topic.into_iter().flat_map(MembershipTopic::terminating_outsiders))
-            .filter(|pod| {
+        let unblocked =
+            self.topic.into_iter().flat_map(MembershipTopic::terminating_outsiders).filter(|pod| {
                 pod.namespace == self.namespace()
                     && self
                         .view
@@ -241,7 +249,7 @@ impl AcceptedMember<'_> {
     fn list_stale_endpoints(&self) -> BTreeSet<IpAddr> {
         let pods = self.view.pods(Selection::Namespace(self.namespace())).into_iter();
         let holders = pods.filter(|pod| pod.pod.is_some() || pod.holds_addresses());
-        let nodes = (self.view.nodes()).flat_map(|node| pod_location_for_node(node).node_addresses);
+        let nodes = self.view.nodes().flat_map(|node| pod_location_for_node(node).node_addresses);
         let in_use = holders.flat_map(|pod| pod.addresses.iter().copied()).chain(nodes);
         find_stale_endpoints(self.view.endpoint_slices(self.namespace()), &in_use.collect())
     }
@@ -250,10 +258,11 @@ impl AcceptedMember<'_> {
     pub(super) fn build_peer_conditions(&self) -> Vec<ConditionUpdate> {
         let states = self.pods.iter().filter_map(|pod| self.pod_state(pod));
         let encrypting = states.filter(|state| state.step > MigrationStep::InboundOnly);
-        let reports = Vec::from_iter(encrypting.filter_map(|state| Some(state.report?.0)));
+        let reports: Vec<_> = encrypting.filter_map(|state| Some(state.report?.0)).collect();
         let topic = self.topic.filter(|_| !reports.is_empty());
         topic.map_or_else(Vec::new, |topic| {
-            (topic.unencrypted_peer_namespaces(self.namespace(), &reports))
+            topic
+                .unencrypted_peer_namespaces(self.namespace(), &reports)
                 .build_conditions()
                 .collect()
         })

@@ -7,6 +7,7 @@ use crds::v1alpha1::{Evidence, TrafficStatus, VersionCount};
 use kube::ResourceExt;
 
 use super::migration::AcceptedMember;
+use crate::cluster::counts::name_if_in_scope;
 use crate::objects::labels;
 use crate::resources::group_member::pods::all_containers;
 use crate::traffic::completeness::Counter;
@@ -20,6 +21,7 @@ impl AcceptedMember<'_> {
         let now = self.view.now.seconds();
         self.has_member_to_member_rule().then(|| {
             let members = |namespace: &str| self.view.members(namespace).cloned().collect();
+            ledgers.recheck_border(self.member, |flow| name_if_in_scope(self.view, flow), now);
             ledgers.restart_after_migrations(self.member, members, now);
             ledgers.build_status(self.member, self.list_scope(), now)
         })
@@ -29,11 +31,23 @@ impl AcceptedMember<'_> {
         let mut scope = Scope {
             members: self.pods.iter().map(|pod| self.to_counter(pod)).collect(),
             versions: self.count_versions(),
+            last_exposure: self
+                .pods
+                .iter()
+                .filter_map(|pod| self.view.last_exposure(&pod.uid))
+                .max(),
             ..Scope::default()
         };
         let others = self.unjoined.iter().chain(self.terminating);
         let others = others.filter(|pod| pod.holds_addresses());
         scope.left_out.extend(others.map(|pod| pod.name.as_str()));
+        let all = self.pods.iter().chain(self.unjoined).chain(self.terminating);
+        let unreported = all.filter(|pod| {
+            pod.node.is_some()
+                && pod.addresses.is_empty()
+                && !(pod.is_finished || pod.uses_host_network || self.view.is_on_ready_node(pod))
+        });
+        scope.unreported.extend(unreported.map(|pod| pod.name.as_str()));
         if self.member.spec.host.is_some() {
             return scope;
         }
@@ -56,7 +70,7 @@ impl AcceptedMember<'_> {
         (pod.uses_host_network || pod.has_opted_out())
             && pod.role() != Some(labels::ROLE_KEY_SERVER)
             && (selector.is_some_and(|selector| selector.matches(&pod.labels))
-                || (labels.member_names_from_annotation()).contains(&&*self.member.name_any()))
+                || labels.member_names_from_annotation().contains(&&*self.member.name_any()))
     }
 
     fn to_counter<'a>(&self, workload: &'a Workload) -> Counter<'a> {
@@ -77,9 +91,11 @@ impl AcceptedMember<'_> {
             }
         }
         let first = counts.into_iter().take(Evidence::MAX_LIST_LEN);
-        Vec::from_iter(first.map(|(version, members)| {
-            VersionCount::new(format!("{version:.MAX_VERSION_CHARS$}"), members)
-        }))
+        first
+            .map(|(version, members)| {
+                VersionCount::new(format!("{version:.MAX_VERSION_CHARS$}"), members)
+            })
+            .collect::<Vec<_>>()
     }
 }
 

@@ -12,7 +12,8 @@ use ipnet::IpNet;
 use super::contact::Contact;
 use super::{ADDRESS_ACK_TIMEOUT, MemberPodEntry, MembershipTopic, PendingAddressAck, Subscriber};
 use crate::feed::former_members::FormerMember;
-use crate::feed::{AdmittedWorkload, ClusterState};
+use crate::feed::{AdmittedWorkload, ClusterState, NamespaceState};
+use crate::objects::fingerprint;
 use crate::workload::{Kind, Workload};
 
 /// A group's member pods in one namespace.
@@ -52,8 +53,9 @@ impl MembershipTopic {
         cluster: &ClusterState,
         now: Instant,
     ) -> BTreeSet<String> {
-        let (mut old, mut joins, mut removed) =
-            (std::mem::take(&mut self.namespaces), PendingJoins::new(), BTreeSet::new());
+        let mut old = std::mem::take(&mut self.namespaces);
+        let mut joins = PendingJoins::new();
+        let mut removed = BTreeSet::new();
         for ((id, uid), join) in std::mem::take(&mut self.joins) {
             if let Some(roster) = self.pods.get(&uid).and_then(|it| old.get_mut(&it.namespace)) {
                 roster.revision = None;
@@ -67,6 +69,11 @@ impl MembershipTopic {
                 for pod in &namespace.pods {
                     self.update_pod(pod, namespace.is_released, &mut roster, &mut joins, now);
                 }
+                let listed = namespace.pods.iter().filter_map(|pod| {
+                    let entry = self.pods.get(roster.uids.get(&pod.workload.uid)?)?;
+                    Some((&pod.workload, entry.addresses.as_slice()))
+                });
+                self.peer_lists.set_namespace(name, namespace, listed);
                 roster.revision = namespace.revision;
                 removed.extend(&before - &roster.uids);
             }
@@ -74,6 +81,9 @@ impl MembershipTopic {
         }
         for (uid, waiting) in joins {
             self.joins.extend(waiting.into_iter().map(|(id, join)| ((id, uid.clone()), join)));
+        }
+        for name in old.keys() {
+            self.peer_lists.set_namespace(name, &NamespaceState::default(), std::iter::empty());
         }
         removed.extend(old.into_values().flat_map(|it| it.uids));
         for uid in &removed {
@@ -93,7 +103,9 @@ impl MembershipTopic {
                 }
             }
         }
-        let migrating = (self.pods.values())
+        let migrating = self
+            .pods
+            .values()
             .filter(|it| it.step == MigrationStep::InboundOptional && !it.is_host)
             .map(|it| &*it.namespace);
         // A migration can skip that step, or take it under another leader.
@@ -142,6 +154,7 @@ impl MembershipTopic {
         let entry = self.pods.entry(pod.uid.clone()).or_insert_with(|| MemberPodEntry {
             namespace: pod.namespace.clone(),
             name: pod.name.clone(),
+            owner: fingerprint::owner(&pod.uid).0,
             is_host: pod.kind == Kind::Host,
             contact: Some(Contact::new(now)),
             ..MemberPodEntry::default()
@@ -212,8 +225,8 @@ impl MembershipTopic {
     /// Returns `FeedState::hosts`. A network with two gateways follows the one at the later step, so
     /// that adding or removing the other one releases no traffic.
     pub(super) fn list_host_networks(&self) -> BTreeMap<IpNet, IpAddr> {
-        let by_step =
-            BTreeSet::from_iter(self.namespaces.values().flat_map(|it| &it.host_networks));
+        let by_step: BTreeSet<_> =
+            self.namespaces.values().flat_map(|it| &it.host_networks).collect();
         by_step.into_iter().map(|(_, network, host)| (*network, *host)).collect()
     }
 

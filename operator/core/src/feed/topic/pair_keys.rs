@@ -11,7 +11,6 @@ use crds::pair_keys::{Owner, PeerKey, PublicKey};
 use ipnet::IpNet;
 
 use super::{MemberPodEntry, MembershipTopic};
-use crate::objects::fingerprint;
 use crate::objects::list_utils::join_truncated;
 
 /// A change of trust that an administrator should see.
@@ -68,15 +67,17 @@ impl MembershipTopic {
             }
         }
         let published = self.publisher.published_state();
-        let (owners, was_refused) =
-            (std::mem::take(&mut keys.owners), std::mem::take(&mut keys.refused));
+        let owners = std::mem::take(&mut keys.owners);
+        let was_refused = std::mem::take(&mut keys.refused);
         for (network, all) in claims {
             // An administrator has declared the addresses of hosts.
             let is_for_hosts = items.hosts.keys().any(|it| it.contains(&network));
-            let eligible = all
-                .iter()
-                .filter(|(_, it)| !is_for_hosts || (it.is_host && it.public_key.is_some()));
-            let winner = choose_owner(&Vec::from_iter(eligible.copied()), owners.get(&network));
+            let winner = if is_for_hosts {
+                let hosts = all.iter().filter(|(_, it)| it.is_host && it.public_key.is_some());
+                choose_owner(&hosts.copied().collect::<Vec<_>>(), owners.get(&network))
+            } else {
+                choose_owner(&all, owners.get(&network))
+            };
             for (uid, entry) in all {
                 let is_refused = entry.public_key.is_some()
                     && !winner.is_some_and(|(_, it)| may_replace(entry, it));
@@ -86,7 +87,7 @@ impl MembershipTopic {
                 }
             }
             let Some((uid, entry)) = winner else { continue };
-            let owner = fingerprint::owner(uid);
+            let owner = Owner(entry.owner);
             keys.owners.insert(network, owner);
             if let Some(key) = entry.public_key.map(|key| PeerKey { owner, key }) {
                 items.keys.insert(network, key);
@@ -116,9 +117,11 @@ impl MembershipTopic {
                 || it.is_released
                 || is_prepared(uid, it))
         });
-        join_truncated(BTreeSet::from_iter(
-            missing.map(|(_, it)| format!("`{}/{}`", it.namespace, it.name)),
-        ))
+        join_truncated(
+            missing
+                .map(|(_, it)| format!("`{}/{}`", it.namespace, it.name))
+                .collect::<BTreeSet<_>>(),
+        )
     }
 }
 
@@ -127,15 +130,12 @@ fn name_member((uid, entry): Claim<'_>) -> PodName {
 }
 
 fn may_replace(new: &MemberPodEntry, old: &MemberPodEntry) -> bool {
-    match old.is_host {
-        true => new.is_host && new.public_key == old.public_key,
-        false => new.node == old.node,
-    }
+    if old.is_host { new.is_host && new.public_key == old.public_key } else { new.node == old.node }
 }
 
 /// Returns `None` if the claims conflict and none of them is known to be the first.
 fn choose_owner<'a>(claims: &[Claim<'a>], current: Option<&Owner>) -> Option<Claim<'a>> {
-    let current = claims.iter().find(|(uid, _)| Some(&fingerprint::owner(uid)) == current);
+    let current = claims.iter().find(|(_, entry)| Some(&Owner(entry.owner)) == current);
     let undisputed =
         claims.first().filter(|(_, first)| claims.iter().all(|(_, it)| may_replace(it, first)));
     let (_, holder) = current.or(undisputed)?;

@@ -5,7 +5,7 @@ use std::collections::BTreeSet;
 use std::net::IpAddr;
 use std::time::{Duration, Instant};
 
-use crds::feed::TrafficReport;
+use crds::feed::{PathReport, TrafficReport};
 use crds::v1alpha1::MigrationStep;
 
 use super::MembershipTopic;
@@ -49,6 +49,10 @@ impl PodState<'_> {
     }
 }
 
+fn list_named_peers(report: &TrafficReport) -> impl Iterator<Item = IpAddr> {
+    report.paths.iter().flat_map(|paths| paths.peers())
+}
+
 impl MembershipTopic {
     pub(super) fn handle_report(
         &mut self,
@@ -62,8 +66,9 @@ impl MembershipTopic {
             || self.joins.contains_key(&(id, uid.clone()));
         if !has_joined
             || report.flows.len().max(report.problems.len()) > TrafficReport::MAX_LIST_LEN
-            || (report.denied_flows.len()).max(report.plaintext_senders.len())
+            || report.denied_flows.len().max(report.plaintext_senders.len())
                 > TrafficReport::MAX_SAMPLES
+            || list_named_peers(&report).count() > 2 * PathReport::MAX_LIST_LEN
         {
             return;
         }
@@ -71,10 +76,45 @@ impl MembershipTopic {
             entry.has_probed |= report.probe_rounds > 0;
         }
         let reports = self.reports.entry(id).or_default();
-        if reports.get(&uid).is_none_or(|(old, _)| !old.has_same_flows(&report)) {
+        let old = reports.get(&uid).map(|(old, _)| old);
+        let mut named = BTreeSet::new();
+        if old.is_none_or(|old| !old.has_same_flows(&report)) {
             self.new_flows.insert(uid.clone());
+            named.extend(old.into_iter().chain([&report]).flat_map(list_named_peers));
+        }
+        if list_named_peers(&report).next().is_some() {
+            self.with_path_problems.insert(uid.clone(), id);
         }
         reports.insert(uid, (report, now));
+        if !named.is_empty() {
+            let pods = &self.pods;
+            let peers =
+                pods.iter().filter(|(_, pod)| pod.addresses.iter().any(|own| named.contains(own)));
+            self.new_flows.extend(peers.map(|(uid, _)| uid.clone()));
+            // The pod's entry may not know its stream yet.
+            self.with_path_problems.retain(|uid, id| {
+                let report = self.reports.get(id).and_then(|reports| reports.get(uid));
+                report.is_some_and(|(report, _)| list_named_peers(report).next().is_some())
+            });
+        }
+    }
+
+    /// Returns the members that currently report a peer, each with that report.
+    pub fn list_path_reports(
+        &self,
+        now: Instant,
+    ) -> impl Iterator<Item = (PodState<'_>, &PathReport)> {
+        self.with_path_problems.keys().filter_map(move |uid| {
+            let pod = self.pod_state(uid, now).filter(|pod| !pod.is_silent())?;
+            Some((pod, pod.report?.0.paths.as_deref()?))
+        })
+    }
+
+    /// Returns the member that has `address`.
+    pub fn find_by_address(&self, address: IpAddr, now: Instant) -> Option<PodState<'_>> {
+        let namespace = self.namespaces.values().find(|pods| pods.addresses.contains(&address))?;
+        let mut pods = namespace.uids.iter().filter_map(|uid| self.pod_state(uid, now));
+        pods.find(|pod| pod.addresses.contains(&address))
     }
 
     /// Returns the UID of each pod whose reported traffic flows have changed since the
@@ -107,6 +147,10 @@ impl MembershipTopic {
             silent_for: now.saturating_duration_since(contact.last),
             in_contact_for: contact.last.saturating_duration_since(contact.first),
         })
+    }
+
+    pub fn pod_count(&self) -> usize {
+        self.pods.len()
     }
 
     /// Returns the states of the pods that take part in migrations, sorted by name. Released pods,

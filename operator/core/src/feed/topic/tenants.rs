@@ -38,7 +38,8 @@ impl MembershipTopic {
         now: Instant,
     ) {
         self.update_outsiders(items, cluster, participants, now);
-        let (locked, mut found) = (&self.tenants.locked, UnencryptedNamespaces::default());
+        let locked = &self.tenants.locked;
+        let mut found = UnencryptedNamespaces::default();
         for (address, owner) in &self.tenants.outsiders {
             if locked.contains(&owner.namespace) {
                 items.must_encrypt.insert(*address, owner.namespace.clone());
@@ -148,7 +149,8 @@ impl MembershipTopic {
         namespace: &str,
         reports: &[&TrafficReport],
     ) -> UnencryptedNamespaces {
-        let (mut found, tenants) = (UnencryptedNamespaces::default(), &self.tenants);
+        let mut found = UnencryptedNamespaces::default();
+        let tenants = &self.tenants;
         let mut migrating = BTreeSet::new();
         for (flow, _) in reports.iter().flat_map(|it| &it.flows) {
             match flow.reason {

@@ -59,7 +59,9 @@ fn build_config(inputs: &KeyServerInputs) -> KeyServerConfig {
         priority: inputs.priorities.get(ordinal).copied().unwrap_or(1),
     });
     let tls = |file: &str| PathBuf::from(format!("{TLS_DIRECTORY}/{file}"));
-    let (certificate_file, key_file, trust) = (tls("tls.crt"), tls("tls.key"), tls("ca.crt"));
+    let certificate_file = tls("tls.crt");
+    let key_file = tls("tls.key");
+    let trust = tls("ca.crt");
     let wildcard_address = |port| SocketAddr::from((Ipv6Addr::UNSPECIFIED, port));
     let set = names::key_server_set_name(&inputs.group);
     KeyServerConfig {

@@ -10,6 +10,8 @@ use crate::objects::conditions::{ConditionStatus, ConditionUpdate};
 
 /// Condition type: the group has key servers with the quorum needed to rekey.
 pub const CONDITION_KEY_SERVERS_AVAILABLE: &str = "KeyServersAvailable";
+pub const REASON_QUORUM_AT_RISK: &str = "QuorumAtRisk";
+pub const REASON_QUORUM_LOST: &str = "QuorumLost";
 
 fn new_key_servers_available_condition(
     status: ConditionStatus,
@@ -54,7 +56,11 @@ pub(super) fn build_availability_condition(inputs: &GroupStatusInputs<'_>) -> Co
     // Skip single-voter clusters, which deliberately have no redundancy.
     if voters > 1 && reachable.saturating_sub(1) <= voters / 2 && reachable < voters {
         let message = format!("{summary}; losing one more key server stops rekeys");
-        return new_key_servers_available_condition(ConditionStatus::True, "QuorumAtRisk", message);
+        return new_key_servers_available_condition(
+            ConditionStatus::True,
+            REASON_QUORUM_AT_RISK,
+            message,
+        );
     }
     new_key_servers_available_condition(ConditionStatus::True, "QuorumHealthy", summary)
 }
@@ -93,7 +99,11 @@ fn build_no_primary_condition(
             "no key server is primary{detail}; no new keys are generated, members keep using their current keys, and {}",
             describe_registration_without_quorum(inputs)
         );
-        return new_key_servers_available_condition(ConditionStatus::False, "QuorumLost", message);
+        return new_key_servers_available_condition(
+            ConditionStatus::False,
+            REASON_QUORUM_LOST,
+            message,
+        );
     }
     let message = format!("the key servers are starting{detail}");
     new_key_servers_available_condition(ConditionStatus::Unknown, REASON_PROVISIONING, message)

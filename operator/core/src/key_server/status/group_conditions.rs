@@ -90,7 +90,8 @@ fn build_ready_condition(
     if let Some(host) = &inputs.host
         && host.observed.ready_count() < host.replicas
     {
-        let (ready, desired) = (host.observed.ready_count(), host.replicas);
+        let ready = host.observed.ready_count();
+        let desired = host.replicas;
         let message = format!("{ready} of {desired} key servers are ready");
         return ConditionUpdate::new(CONDITION_READY, false, REASON_PROVISIONING, message);
     }

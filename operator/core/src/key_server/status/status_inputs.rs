@@ -9,9 +9,9 @@ use k8s_openapi::apimachinery::pkg::apis::meta::v1::Time;
 
 use crate::key_server::observed_state::ObservedKeyServers;
 use crate::key_server::rollout::RolloutStep;
-use crate::resources::group_member::pods::MemberPod;
 use crate::resources::policy::PolicySummary;
 use crate::resources::rejection::Rejection;
+use crate::workload::Workload;
 
 /// The inputs for computing a GetVpnGroup's status.
 #[derive(Clone, Debug)]
@@ -103,20 +103,21 @@ impl MemberCounts {
     /// pod's registration state separately, in `registered`.
     pub fn add_pod(
         &mut self,
-        pod: &MemberPod,
+        name: String,
+        pod: &Workload,
         registered: bool,
         report: Option<MemberReport>,
         sidecar_image: &str,
         now: &Time,
     ) {
-        let image = pod.sidecar_image.as_deref();
+        let image = pod.member.sidecar_image.as_deref();
         self.expected += 1;
         self.registered += usize::from(registered);
         self.missing += usize::from(!registered && !pod.is_in_startup_grace_period(now));
         self.outdated += usize::from(image.is_some_and(|image| image != sidecar_image));
         if let Some(report) = report {
             self.fail_closed_active += usize::from(!registered && report.fail_closed_active);
-            self.versions.insert(pod.name.clone(), report.version);
+            self.versions.insert(name, report.version);
         }
     }
 }

@@ -32,5 +32,5 @@ impl Dialect {
 
 /// Returns a policy's `spec`, and the `specs` that Cilium allows beside it.
 pub(super) fn specs(policy: &Value) -> impl Iterator<Item = &Value> {
-    (array_items(&policy["specs"]).chain([&policy["spec"]])).filter(|spec| spec.is_object())
+    array_items(&policy["specs"]).chain([&policy["spec"]]).filter(|spec| spec.is_object())
 }

@@ -87,28 +87,32 @@ impl Opening {
         operator: OperatorPods<'_>,
     ) -> Self {
         let key = GroupKey::from_group(group);
-        let members = (members.iter()).filter(|member| GroupKey::from_member(member) == key);
+        let members = members.iter().filter(|member| GroupKey::from_member(member) == key);
         let (hosts, for_pods): (Vec<_>, Vec<_>) =
             members.partition(|member| member.spec.host.is_some());
-        let existing = (for_pods.iter())
+        let existing = for_pods
+            .iter()
             .map(|member| (member.name_any(), member.namespace().unwrap_or_default()));
-        let new = (joining.iter()).map(|name| (DEFAULT_GROUP_MEMBER_NAME.to_owned(), name.clone()));
+        let new = joining.iter().map(|name| (DEFAULT_GROUP_MEMBER_NAME.to_owned(), name.clone()));
         let mut by_name = BTreeMap::<_, BTreeSet<_>>::new();
         for (name, namespace) in existing.chain(new) {
             by_name.entry(name).or_default().insert(namespace);
         }
-        let mut subjects = Vec::from_iter(by_name.into_iter().map(|(name, namespaces)| Pods {
-            labels: Labels::from([(labels::membership_label_key(&name), String::new())]),
-            name: format!("members-{}", name.replace('.', "-")),
-            namespaces,
-        }));
+        let mut subjects: Vec<_> = by_name
+            .into_iter()
+            .map(|(name, namespaces)| Pods {
+                labels: Labels::from([(labels::membership_label_key(&name), String::new())]),
+                name: format!("members-{}", name.replace('.', "-")),
+                namespaces,
+            })
+            .collect();
         let namespaces = subjects.iter().flat_map(|pods| pods.namespaces.clone());
         let namespaces = namespaces.collect();
-        let pods = Vec::from_iter(subjects.iter().cloned().map(Peer::Pods));
+        let pods: Vec<_> = subjects.iter().cloned().map(Peer::Pods).collect();
         let networks = IpNet::aggregate(&hosts.into_iter().flat_map(host::networks).collect());
         // The opening must be in place before a link starts, so this includes those that wait.
         let linked = link::list(group).iter().flat_map(|link| link::scope(link).remote);
-        let linked = Vec::from_iter(linked.map(Peer::Network));
+        let linked: Vec<_> = linked.map(Peer::Network).collect();
         let members =
             [pods.clone(), networks.into_iter().map(Peer::Network).collect(), linked.clone()]
                 .concat();
@@ -123,16 +127,20 @@ impl Opening {
         let key_servers = add_subject("key-servers", key.namespace, labels);
         let labels = labels::from_pairs(&OPERATOR_POD_LABELS);
         let operators = add_subject("operator", operator.namespace, labels);
-        let registration_ports = Vec::from_iter(
-            (key_servers_of.spec.key_servers.iter())
-                .flat_map(|spec| [spec.service.port, spec.service.nat_traversal_port])
-                .filter_map(|port| u16::try_from(port).ok()),
-        );
+        let registration_ports: Vec<_> = key_servers_of
+            .spec
+            .key_servers
+            .iter()
+            .flat_map(|spec| [spec.service.port, spec.service.nat_traversal_port])
+            .filter_map(|port| u16::try_from(port).ok())
+            .collect();
         let served = link::list(group).iter().filter(|link| link::runs_key_servers(link));
-        let link_servers = Vec::from_iter(served.map(link::group_name).flat_map(|name| {
-            add_subject(&name, key.namespace, labels::for_key_server_pods(&name))
-        }));
-        let (local, remote) = ([&pods[..], &link_servers].concat(), &linked[..]);
+        let link_servers: Vec<_> = served
+            .map(link::group_name)
+            .flat_map(|name| add_subject(&name, key.namespace, labels::for_key_server_pods(&name)))
+            .collect();
+        let local = [&pods[..], &link_servers].concat();
+        let remote = &linked[..];
         let link_ports = [STANDARD_IKE_PORT, NAT_TRAVERSAL_PORT, IKE_PORT];
         let table: [(&[Peer], &[Peer], _, &[u16]); 14] = [
             (&local, remote, "UDP", &link_ports),
@@ -200,7 +208,7 @@ impl Opening {
                 "spec": { "order": CALICO_TIER_ORDER, "defaultAction": "Pass" },
             }));
         }
-        let namespaces = Vec::from_iter(self.namespaces.iter().map(String::as_str)).join(",");
+        let namespaces = self.namespaces.iter().map(String::as_str).collect::<Vec<_>>().join(",");
         manifests.extend(self.subjects.iter().map(|pods| {
             json!({
                 "apiVersion": api_version,
@@ -260,7 +268,7 @@ fn build_rule(
     Allowance { protocol, ports, .. }: &Allowance,
 ) -> Option<Value> {
     let map_ports =
-        |build: &dyn Fn(u16) -> Value| Value::from_iter(ports.iter().copied().map(build));
+        |build: &dyn Fn(u16) -> Value| ports.iter().copied().map(build).collect::<Value>();
     Some(match dialect {
         Dialect::Calico => {
             let end = if side == "from" { "source" } else { "destination" };
@@ -330,9 +338,9 @@ fn select_for_cilium(pods: &Pods) -> Value {
 
 /// Names and label values contain no quotes.
 fn select_for_calico(pods: &Pods) -> Value {
-    let namespaces = Vec::from_iter(pods.namespaces.iter().map(|name| format!("'{name}'")));
+    let namespaces: Vec<_> = pods.namespaces.iter().map(|name| format!("'{name}'")).collect();
     let labels = pods.labels.iter();
-    let labels = Vec::from_iter(labels.map(|(key, value)| format!("{key} == '{value}'")));
+    let labels: Vec<_> = labels.map(|(key, value)| format!("{key} == '{value}'")).collect();
     json!({
         "namespaceSelector": format!("projectcalico.org/name in {{{}}}", namespaces.join(", ")),
         "selector": labels.join(" && "),

@@ -110,7 +110,7 @@ impl Scan {
             let group = text(&entry["metadata"]["name"]);
             // Calico's API server only shows the objects of its CRDs again.
             let crds = format!("crd.{group}");
-            let is_view = (groups.clone()).any(|other| other["metadata"]["name"] == crds);
+            let is_view = groups.clone().any(|other| other["metadata"]["name"] == crds);
             // The preferred version comes first.
             for version in array_items(&entry["versions"]) {
                 if version["freshness"] == "Stale" && Dialect::find(&group).is_some() && !is_view {

@@ -27,15 +27,16 @@ pub(super) fn parse(dialect: Option<Dialect>, policy: &Value) -> Vec<Subject> {
     let is_for_pods = |it: &&Value| it.is_object() && it["nodeSelector"].is_null();
     match dialect {
         None => vec![labels(&Value::Null, &Value::Null)],
-        Some(Dialect::Cilium) => (specs(policy).filter(is_for_pods))
+        Some(Dialect::Cilium) => specs(policy)
+            .filter(is_for_pods)
             .map(|it| labels(&it["endpointSelector"], &Value::Null))
             .collect(),
-        Some(Dialect::Antrea) => (array_items(&spec["ingress"])
-            .chain(array_items(&spec["egress"])))
-        .chain([spec])
-        .flat_map(|it| array_items(&it["appliedTo"]).filter(is_for_pods))
-        .map(peer)
-        .collect(),
+        Some(Dialect::Antrea) => array_items(&spec["ingress"])
+            .chain(array_items(&spec["egress"]))
+            .chain([spec])
+            .flat_map(|it| array_items(&it["appliedTo"]).filter(is_for_pods))
+            .map(peer)
+            .collect(),
         // An ApplicationNetworkPolicy selects pods like a NetworkPolicy.
         Some(Dialect::Eks) if spec["subject"].is_null() => vec![peer(spec)],
         Some(Dialect::Admin | Dialect::Eks) => vec![match &spec["subject"]["pods"] {

@@ -78,7 +78,8 @@ impl MemberMigrationInputs<'_> {
         own: &OwnPods<'_>,
         findings: &Findings<'_>,
     ) -> Vec<HeldBackNamespace> {
-        let (spec, none) = (self.controller.spec, Problems::default());
+        let spec = self.controller.spec;
+        let none = Problems::default();
         let may_roll_back =
             spec.on_failure == OnFailure::RollBack && self.status.from == Some(InboundOnly);
         // A new leader has no reports yet, which must not look like a solved problem.

@@ -209,8 +209,8 @@ impl MemberMigrationInputs<'_> {
                 .is_some_and(|link| link.link.blocked_flows == BlockedFlows::Wait)
         };
         let denied = report.denied_flows.iter().filter(|flow| waits(flow.peer));
-        let mut found =
-            Vec::from_iter(denied.map(|flow| (describe_flow(pod, flow), Problem::Denied)));
+        let mut found: Vec<_> =
+            denied.map(|flow| (describe_flow(pod, flow), Problem::Denied)).collect();
         for (peer, problem) in &report.problems {
             if waits(*peer) && !has_only_exceptions(report, *peer) {
                 let flow = report.flows.iter().find(|(flow, _)| flow.peer == *peer);

@@ -25,11 +25,14 @@ impl MemberMigrationInputs<'_> {
     /// Lists the pods that are not ready, or have recently recovered from a failure.
     pub(super) fn list_unstable_pods(&self) -> Vec<String> {
         let is_unstable = |pod: &Pod| {
-            let (status, ready) = (pod.status.as_ref()?, ready_condition(pod)?);
+            let status = pod.status.as_ref()?;
+            let ready = ready_condition(pod)?;
             let since = ready.last_transition_time.as_ref()?.0.as_second();
             let mut containers = status.container_statuses.iter().flatten();
             let has_failed = containers.any(|it| it.restart_count > 0)
-                || (status.start_time.as_ref())
+                || status
+                    .start_time
+                    .as_ref()
                     .is_some_and(|it| since - it.0.as_second() > STARTUP_SECONDS);
             let is_recent = self.controller.now.0.as_second() - since < STABLE_SECONDS;
             Some(ready.status != "True" || (has_failed && is_recent))

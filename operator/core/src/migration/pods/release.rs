@@ -24,12 +24,13 @@ impl MemberMigrationInputs<'_> {
     pub fn follow_release(&self) -> MigrationStatus {
         let status = self.status;
         if status.step != InboundOnly || status.failure.is_some() {
-            return (self.controller).build_status_for_step(InboundOnly, Some(status.step));
+            return self.controller.build_status_for_step(InboundOnly, Some(status.step));
         }
         let waiting_for = status.from.and_then(|_| self.describe_uninformed_members());
         MigrationStatus {
             from: status.from.filter(|_| waiting_for.is_some()),
             waiting_for,
+            waiting_reason: None,
             ..status.clone()
         }
     }

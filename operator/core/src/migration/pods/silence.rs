@@ -32,7 +32,8 @@ impl MemberMigrationInputs<'_> {
     }
 
     pub(super) fn is_turning_off(&self) -> bool {
-        let (status, goal) = (self.status, self.controller.goal);
+        let status = self.status;
+        let goal = self.controller.goal;
         goal == InboundOnly || status.from.max(Some(status.step)) > Some(goal)
     }
 

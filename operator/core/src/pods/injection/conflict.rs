@@ -120,13 +120,15 @@ pub fn find_conflict(
 
 /// Returns the first pod-wide field in which two GroupMembers differ.
 fn find_conflicting_pod_setting(one: &GroupMember, other: &GroupMember) -> Option<&'static str> {
-    let (one, other) = (&one.spec, &other.spec);
+    let one = &one.spec;
+    let other = &other.spec;
     let sorted = |interfaces: &[String]| {
         let mut interfaces = interfaces.to_vec();
         interfaces.sort_unstable();
         interfaces
     };
-    let (mtu, other_mtu) = (one.sidecar.mtu_bytes, other.sidecar.mtu_bytes);
+    let mtu = one.sidecar.mtu_bytes;
+    let other_mtu = other.sidecar.mtu_bytes;
     [
         (sorted(&one.interfaces) != sorted(&other.interfaces), "interfaces"),
         (one.local_interface != other.local_interface, "localInterface"),

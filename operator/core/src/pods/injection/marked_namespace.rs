@@ -71,8 +71,8 @@ pub fn decide_injection_in_marked_namespace(
     let selecting =
         catalog.members.members_for_pod(PodLabels { labels: &labels, annotations: &annotations });
     let selecting = selecting.unwrap_or_default();
-    let mut members =
-        Vec::from_iter(selecting.iter().copied().filter(|member| admits_pods(member)).cloned());
+    let mut members: Vec<_> =
+        selecting.iter().copied().filter(|member| admits_pods(member)).cloned().collect();
     if selecting.is_empty() && !mark.has_left {
         let spec = GroupMemberSpec {
             pod_selector: Some(PodSelector::default()),
@@ -86,9 +86,8 @@ pub fn decide_injection_in_marked_namespace(
     {
         return decision;
     }
-    let groups = Vec::from_iter(
-        members.iter_mut().zip(0..).map(|(member, id)| substitute_group(member, id)),
-    );
+    let groups: Vec<_> =
+        members.iter_mut().zip(0..).map(|(member, id)| substitute_group(member, id)).collect();
     let substitutes = ResourceIndex::new(&groups, &[] as &[SecurityAssociation], &members);
     let needs_sidecar = selecting.is_empty() && mark.placement == MemberPlacement::Sidecar;
     let template = InjectionTemplate {

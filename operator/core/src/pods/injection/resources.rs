@@ -71,7 +71,8 @@ mod tests {
 
     #[test]
     fn quota_conflicts_only_if_nothing_sets_the_value() {
-        let (none, limits) = (json!({}), json!({ "hard": { "limits.cpu": "8", "pods": "9" } }));
+        let none = json!({});
+        let limits = json!({ "hard": { "limits.cpu": "8", "pods": "9" } });
         let cpu = json!({ "limits": { "cpu": "1" } });
         for (quota, sidecar, defaults, missing) in [
             (&limits, &none, &none, Some("no `limits.cpu`;")),

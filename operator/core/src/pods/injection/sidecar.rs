@@ -324,7 +324,7 @@ fn required_capabilities(
     let mut groups = members.iter().filter_map(|member| catalog.find_referenced_group(member));
     let mut associations = catalog.associations.iter();
     let is_joined = |group| members.iter().any(|it| GroupKey::from_member(it) == group);
-    if (groups.clone()).any(|group| group.spec.external_key_servers.is_some()) {
+    if groups.clone().any(|group| group.spec.external_key_servers.is_some()) {
         &["NET_ADMIN", "NET_BIND_SERVICE", "NET_RAW"]
     } else if groups.any(announces_flows)
         || associations.any(|it| {

@@ -5,10 +5,10 @@ use std::collections::BTreeMap;
 
 use crds::v1alpha1::{GroupMember, MigrationStep};
 
+use crate::member_status::CONDITION_INJECTION_ALLOWED;
 use crate::objects::conditions::{ConditionUpdate, find_condition};
 use crate::objects::labels::{self, POD_SECURITY_ENFORCE_LABEL};
 use crate::objects::list_utils::counted;
-use crate::resources::group_member::status::CONDITION_INJECTION_ALLOWED;
 
 const REASON_WEBHOOK_DISABLED: &str = "WebhookDisabled";
 /// The admission policy `getvpn-namespaces-stay` refuses pods while a GroupMember has this reason.

@@ -27,7 +27,7 @@ pub fn order_key_servers<T>(
 ) -> Vec<T> {
     let default = group.filter(|_| member.key_server_order.is_empty());
     let order = default.map_or(&member.key_server_order, |it| &it.registration.default_order);
-    let mut servers = Vec::from_iter(servers);
+    let mut servers: Vec<_> = servers.collect();
     servers.sort_by_key(|(ordinal, _)| {
         let rank = order.iter().position(|it| it.0.try_into() == Ok(*ordinal));
         (rank.unwrap_or(usize::MAX), *ordinal)
@@ -87,6 +87,7 @@ pub fn build_group_config(
         bypass: to_config_entries(&bypass)?,
         direction: member.direction,
         multicast_receivers: local.peer_addresses.filter(|_| head_end_replication),
+        replicates_to_roster: false,
         rekey_sources: local.rekey_sources.filter(|_| source_specific).unwrap_or_default(),
         scope: None,
     };

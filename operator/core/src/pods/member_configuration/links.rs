@@ -39,7 +39,7 @@ pub(super) fn build_configs(
             trust_file: format!("{directory}/{GROUP_TRUST_FILE}").into(),
         });
         let mut addresses: Vec<IpAddr> =
-            (servers.addresses.iter().filter_map(|text| text.parse().ok())).collect();
+            servers.addresses.iter().filter_map(|text| text.parse().ok()).collect();
         // Spread the members over the key servers.
         addresses.sort_by_cached_key(|address| {
             let rank = fingerprint::hash_u64(&(&identity, address));
@@ -48,7 +48,9 @@ pub(super) fn build_configs(
         addresses.dedup();
         let fqdn = |name: String| IdentityConfig::new(IdentityKind::Fqdn, name);
         Some(GroupConfig {
-            key_servers: (addresses.into_iter().take(MAX_KEY_SERVERS))
+            key_servers: addresses
+                .into_iter()
+                .take(MAX_KEY_SERVERS)
                 .map(|address| SocketAddr::new(address, STANDARD_IKE_PORT))
                 .collect(),
             identity: Some(fqdn(link::member_identity(&identity, &link.site.name))),

@@ -34,9 +34,17 @@ impl Infrastructure {
             let reason = format!("has {}, in pod `{}`", classify(pod)?, pod.name_any());
             Some((pod.namespace()?, reason))
         });
-        let mutating = (self.mutating.iter().flat_map(|list| &list.webhooks).flatten())
+        let mutating = self
+            .mutating
+            .iter()
+            .flat_map(|list| &list.webhooks)
+            .flatten()
             .map(|webhook| (&webhook.name, &webhook.client_config));
-        let validating = (self.validating.iter().flat_map(|list| &list.webhooks).flatten())
+        let validating = self
+            .validating
+            .iter()
+            .flat_map(|list| &list.webhooks)
+            .flatten()
             .map(|webhook| (&webhook.name, &webhook.client_config));
         let webhooks = mutating.chain(validating).filter_map(|(name, client)| {
             let reason = format!("serves the admission webhook `{name}`");
@@ -55,9 +63,9 @@ impl Infrastructure {
 fn classify(pod: &Pod) -> Option<&'static str> {
     let volumes = pod.spec.iter().flat_map(|spec| &spec.volumes).flatten();
     let paths = volumes.filter_map(|volume| Some(volume.host_path.as_ref()?.path.as_str()));
-    let directories = Vec::from_iter(paths.flat_map(|path| path.split('/')));
+    let directories: Vec<_> = paths.flat_map(|path| path.split('/')).collect();
     let images = all_containers(pod).filter_map(|container| container.image.as_deref());
-    let words = Vec::from_iter(images.flat_map(|image| image.split(['/', '-', ':', '@'])));
+    let words: Vec<_> = images.flat_map(|image| image.split(['/', '-', ':', '@'])).collect();
     let has_any = |found: &[&str], names: &[&str]| found.iter().any(|word| names.contains(word));
     if has_any(&directories, &["plugins_registry"]) || has_any(&words, &["csi", "provisioner"]) {
         Some("a storage driver")

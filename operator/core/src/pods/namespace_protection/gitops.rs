@@ -107,7 +107,10 @@ fn is_set_at_runtime(object: &ObjectMeta, key: &str, value: &str) -> bool {
         "app.kubernetes.io/instance" => {
             match labels::annotation(object, ARGO_TRACKING_ANNOTATION) {
                 Some(id) => id.split(':').next() == Some(value),
-                None => (object.managed_fields.iter().flatten())
+                None => object
+                    .managed_fields
+                    .iter()
+                    .flatten()
                     .any(|entry| entry.manager.as_deref() == Some("argocd-controller")),
             }
         }
@@ -115,7 +118,8 @@ fn is_set_at_runtime(object: &ObjectMeta, key: &str, value: &str) -> bool {
         link::ABANDON_ANNOTATION => {
             labels::annotation(object, link::ABANDON_GENERATION_ANNOTATION).is_some()
         }
-        _ => (RUNTIME_KEYS.iter())
+        _ => RUNTIME_KEYS
+            .iter()
             .any(|known| key == *known || (known.ends_with('/') && key.starts_with(known))),
     }
 }

@@ -3,6 +3,7 @@
 
 use std::net::SocketAddr;
 
+use crds::feed::FlowDirection;
 use crds::pod::{IKE_PORT, STANDARD_IKE_PORT};
 use crds::v1alpha1::{GetVpnGroup, GroupMember, LinkStatus, NamespacesFrom, SecurityAssociation};
 use ipnet::IpNet;
@@ -15,7 +16,7 @@ use k8s_openapi::apimachinery::pkg::apis::meta::v1::{
 };
 use k8s_openapi::apimachinery::pkg::util::intstr::IntOrString;
 
-use super::{Labels, policy_types};
+use super::{Labels, restricts};
 use crate::link;
 use crate::objects::labels;
 use crate::pods::member_configuration::external_key_servers;
@@ -73,7 +74,7 @@ impl VpnTrafficPolicyOptions {
             let find = |key| groups.iter().copied().find(|it| GroupKey::from_group(it) == key);
             let group = find(key);
             let own = associations.iter().copied();
-            let own = Vec::from_iter(own.filter(|it| GroupKey::from_association(it) == key));
+            let own: Vec<_> = own.filter(|it| GroupKey::from_association(it) == key).collect();
             let mut rules = own.iter().flat_map(|association| &association.spec.rules);
             let has_only_pods = !own.is_empty() && rules.all(|rule| rule.between.is_some());
             match (group, &mut options.members) {
@@ -107,16 +108,15 @@ impl VpnTrafficPolicyOptions {
 
     /// `namespace` is that of the group.
     fn add_link(&mut self, namespace: &str, link: &LinkStatus) {
-        let remote = Vec::from_iter(link::scope(link).remote.into_iter().map(select_network));
+        let remote: Vec<_> = link::scope(link).remote.into_iter().map(select_network).collect();
         if let Some(peers) = &mut self.members {
             extend_unique(peers, remote.clone());
         }
-        let key_servers = match link::runs_key_servers(link) {
-            true => {
-                let pods = labels::for_key_server_pods(&link::group_name(link));
-                vec![select_pods(select_namespace(namespace), pods)]
-            }
-            false => remote,
+        let key_servers = if link::runs_key_servers(link) {
+            let pods = labels::for_key_server_pods(&link::group_name(link));
+            vec![select_pods(select_namespace(namespace), pods)]
+        } else {
+            remote
         };
         let ports =
             [STANDARD_IKE_PORT, NAT_TRAVERSAL_PORT].map(|port| build_policy_port("UDP", port));
@@ -228,7 +228,8 @@ pub fn build_vpn_traffic_policy(
     if is_getvpn_policy(policy) {
         return None;
     }
-    let (ingress, egress) = policy_types(spec);
+    let ingress = restricts(spec, FlowDirection::Inbound);
+    let egress = restricts(spec, FlowDirection::Outbound);
     let types = [(ingress, "Ingress"), (egress, "Egress")];
     let types = types.into_iter().filter(|(enabled, _)| *enabled);
     let mut pods = spec.pod_selector.clone().unwrap_or_default();
@@ -257,7 +258,7 @@ pub fn build_vpn_traffic_policy(
     })
 }
 
-pub(crate) fn is_getvpn_policy(policy: &NetworkPolicy) -> bool {
+pub fn is_getvpn_policy(policy: &NetworkPolicy) -> bool {
     let (label, product) = labels::APP_NAME;
     labels::get(&policy.metadata, label) == Some(product)
 }

@@ -34,7 +34,7 @@ pub(super) fn find_services_over_budget<'a>(
         let share = entries.max(frontends * (MAX_ENTRIES / MAX_FRONTENDS));
         Some((share, name, frontends, entries))
     };
-    let mut sizes = Vec::from_iter(services.iter().filter_map(measure));
+    let mut sizes: Vec<_> = services.iter().filter_map(measure).collect();
     sizes.sort_unstable();
     let mut total = (0, 0);
     let rejected = sizes.into_iter().filter(|(_, _, frontends, entries)| {

@@ -59,10 +59,10 @@ impl ServiceCatalog {
                 stale.members.contains(address) || stale.former_members.contains(address)
             };
             let known: Vec<_> =
-                (service.ports.keys()).filter_map(|key| stale.ports.get(key)).collect();
+                service.ports.keys().filter_map(|key| stale.ports.get(key)).collect();
             let leads_to_members = service.endpoints.iter().any(is_member)
                 || known.iter().flat_map(|it| &it.frontends).any(|it| !it.optional);
-            let was_passed = (service.cluster_addresses.iter()).all(|it| stale.passed.contains(it));
+            let was_passed = service.cluster_addresses.iter().all(|it| stale.passed.contains(it));
             if !leads_to_members
                 && !stale.service_networks.is_empty()
                 && (was_passed || !may_have_new_members)
@@ -76,7 +76,8 @@ impl ServiceCatalog {
             let mut service = service.clone();
             // Only the operator knows why a pod is unready, so keep its last choice.
             service.add_fallback_endpoints(|address| {
-                (known.clone())
+                known
+                    .clone()
                     .any(|it| it.address.ip() == address && it.state != EndpointState::Ready)
             });
             let known: BTreeSet<IpAddr> = known.map(|it| it.address.ip()).collect();
@@ -88,7 +89,7 @@ impl ServiceCatalog {
                     });
                     let earlier =
                         stale.ports.get(&key).into_iter().flat_map(|port| &port.endpoints);
-                    (port.endpoints).extend(earlier.filter(|endpoint| endpoint.is_remote).cloned());
+                    port.endpoints.extend(earlier.filter(|endpoint| endpoint.is_remote).cloned());
                 } else {
                     port = with_optional_frontends(port);
                 }

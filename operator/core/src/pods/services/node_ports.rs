@@ -81,7 +81,8 @@ fn exposed_ports(pod: &Pod, service: &Service) -> Vec<(ServiceProtocol, u16)> {
     if !is_external || keeps_source || !selects {
         return Vec::new();
     }
-    let declared = Vec::from_iter(all_containers(pod).flat_map(|it| &it.ports).flatten().cloned());
+    let declared: Vec<_> =
+        all_containers(pod).flat_map(|it| &it.ports).flatten().cloned().collect();
     let ports = spec.ports.iter().flatten().filter_map(|port| {
         let target = port.target_port.clone().unwrap_or(IntOrString::Int(port.port));
         Some((parse_protocol(port.protocol.as_deref())?, resolve_port(&target, &declared)?))

@@ -149,7 +149,8 @@ fn build_blocking_port(
     parsed: &DnatCandidateService,
     blockable: &mut usize,
 ) -> PortMapping {
-    let (mut protocols, mut frontends) = (BTreeSet::new(), BTreeSet::new());
+    let mut protocols = BTreeSet::new();
+    let mut frontends = BTreeSet::new();
     for port in service.spec.iter().flat_map(|it| &it.ports).flatten() {
         if let Some(protocol) = parse_protocol(port.protocol.as_deref()) {
             protocols.insert(protocol);

@@ -25,9 +25,10 @@ pub fn list_shared_services<'a>(
     slices: impl FnOnce() -> Vec<&'a EndpointSlice>,
 ) -> Vec<StreamedService> {
     services.retain(|service| Sites::parse(service).is_some());
-    match services.is_empty() {
-        true => Vec::new(),
-        false => build_streamed_services(&services, &slices(), &[]),
+    if services.is_empty() {
+        Vec::new()
+    } else {
+        build_streamed_services(&services, &slices(), &[])
     }
 }
 

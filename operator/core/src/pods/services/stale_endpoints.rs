@@ -18,7 +18,8 @@ pub fn find_stale_endpoints<'a>(
     slices: impl IntoIterator<Item = &'a EndpointSlice>,
     in_use: &BTreeSet<IpAddr>,
 ) -> BTreeSet<IpAddr> {
-    (slices.into_iter())
+    slices
+        .into_iter()
         .filter(|it| labels::get(&it.metadata, MANAGED_BY_LABEL) == Some(CONTROLLER))
         .flat_map(|it| &it.endpoints)
         .filter(|it| is_serving(it))

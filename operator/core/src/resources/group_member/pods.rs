@@ -2,51 +2,14 @@
 
 use std::net::IpAddr;
 
-use crds::node_member::{ANNOTATION, PodName, READINESS_GATE, WAIT_CONTAINER};
-use crds::pod::{CONTAINER, NO_TUN_DEVICE};
+use crds::node_member::{ANNOTATION, READINESS_GATE, WAIT_CONTAINER};
+use crds::pod::CONTAINER;
 use crds::v1alpha1::GroupMember;
-use k8s_openapi::api::core::v1::{Container, ContainerStatus, Pod, PodSpec};
-use k8s_openapi::apimachinery::pkg::apis::meta::v1::{ObjectMeta, Time};
+use k8s_openapi::api::core::v1::{Container, Pod};
+use k8s_openapi::apimachinery::pkg::apis::meta::v1::ObjectMeta;
 
 use crate::objects::labels;
 use crate::resources::pod_selection::{PodLabels, SelectorIndex, is_gateway, is_replaced};
-
-/// Grace period in seconds during which a new pod may be without keys.
-const STARTUP_GRACE_SECONDS: i64 = 60;
-
-/// Status reason: the agent on a pod's node is down. Reported for both the pod and its GroupMember.
-pub const REASON_NODE_AGENT_UNAVAILABLE: &str = "NodeAgentUnavailable";
-/// Status reason: a pod's node is not ready.
-pub const REASON_NODE_NOT_READY: &str = "NodeNotReady";
-
-/// The state of a member pod. Either a sidecar or the node agent encrypts the pod's traffic.
-#[derive(Clone, Debug, PartialEq, Eq)]
-pub struct MemberPod {
-    pub name: String,
-    /// The pod's `metadata.uid`.
-    pub uid: String,
-    /// The pod's primary IP address, or `None` until one is assigned.
-    pub address: Option<IpAddr>,
-    /// The pod's node, or `None` until the pod is scheduled.
-    pub node: Option<String>,
-    /// The pod's creation time.
-    pub created: Option<Time>,
-    /// Whether the pod runs to completion, like the pod of a Job.
-    pub runs_to_completion: bool,
-    /// Whether the member is ready, meaning that it has keys and can receive traffic.
-    pub ready: bool,
-    /// Whether the pod uses the node agent instead of a sidecar.
-    pub on_node: bool,
-    /// See [`is_adopted`].
-    pub is_adopted: bool,
-    /// The sidecar's image, or `None` if the pod has no sidecar container.
-    pub sidecar_image: Option<String>,
-    /// The sidecar container's `state.waiting.reason`, which explains why the sidecar is not
-    /// running.
-    pub waiting_reason: Option<String>,
-    /// Whether the sidecar exited because there is no TUN device.
-    pub no_tun_device: bool,
-}
 
 /// Returns whether a sidecar or the node agent runs a member for the pod.
 pub fn runs_member(pod: &Pod) -> bool {
@@ -84,20 +47,13 @@ pub(crate) fn group_members_for_labels<'a>(
     let mut matched = members.members_for_pod(pod).unwrap_or_default();
     let injected_for = pod.injected_member_names().into_iter();
     let injected_for = injected_for.filter_map(|name| members.get(&name));
-    let injected_for = Vec::from_iter(
-        injected_for.filter(|member| !is_gateway(member) && !is_replaced(member, &matched)),
-    );
+    let injected_for: Vec<_> = injected_for
+        .filter(|member| !is_gateway(member) && !is_replaced(member, &matched))
+        .collect();
     matched.extend(injected_for);
     matched.sort_by_key(|member| member.metadata.name.as_deref());
     matched.dedup_by_key(|member| member.metadata.name.as_deref());
     matched
-}
-
-/// Returns whether `pod` belongs to the named GroupMember. See [`group_members_for_pod`].
-pub fn belongs_to_group_member(pod: &Pod, member: &str, members: &SelectorIndex<'_>) -> bool {
-    group_members_for_pod(pod, members)
-        .iter()
-        .any(|candidate| candidate.metadata.name.as_deref() == Some(member))
 }
 
 /// Returns whether all GroupMembers of a member pod have been deleted. Such a pod stays in the
@@ -131,16 +87,6 @@ pub fn has_sidecar(pod: &Pod) -> bool {
     let added =
         sidecars.filter_map(|it| it.security_context.as_ref()?.capabilities.as_ref()?.add.as_ref());
     added.flatten().any(|capability| capability == "NET_ADMIN")
-}
-
-/// Returns whether the injected init container is still waiting for the pod's encryption to be
-/// ready.
-fn is_init_container_waiting(pod: &Pod) -> bool {
-    let statuses = pod.status.iter().flat_map(|it| &it.init_container_statuses).flatten();
-    // Use `ready` to test for completion. Kubernetes marks an init container ready once it has
-    // succeeded.
-    let mut waiting = statuses.filter(|status| status.name == WAIT_CONTAINER);
-    waiting.any(|status| !status.ready)
 }
 
 /// Returns whether the pod's phase is `Succeeded` or `Failed`. A pod that is only being deleted may
@@ -242,27 +188,6 @@ pub fn is_former_member(pod: &Pod) -> bool {
     (!runs_member(pod) && labels::has_opted_out(&pod.metadata)) || is_finished(pod)
 }
 
-/// Returns whether the pod's restart policy lets it run to completion.
-fn runs_to_completion(spec: &PodSpec) -> bool {
-    let policy = spec.restart_policy.as_deref();
-    matches!(policy, Some("Never" | "OnFailure"))
-}
-
-/// Returns whether all main containers of a run-to-completion pod have exited, leaving only
-/// sidecars to stop.
-fn have_main_containers_finished(pod: &Pod) -> bool {
-    if !pod.spec.as_ref().is_some_and(runs_to_completion) {
-        return false;
-    }
-    let containers = pod.status.as_ref();
-    let containers = containers.and_then(|status| status.container_statuses.as_ref());
-    let is_terminated = |container: &ContainerStatus| {
-        let state = container.state.as_ref();
-        state.is_some_and(|state| state.terminated.is_some())
-    };
-    containers.is_some_and(|all| !all.is_empty() && all.iter().all(is_terminated))
-}
-
 /// Lists the pods that the named GroupMember selects among `pods`, which run no member. The names
 /// are sorted.
 ///
@@ -289,101 +214,4 @@ fn member_selects_pod(member: &str, members: &SelectorIndex<'_>, pod: &ObjectMet
     let matched = members.members_for_pod(PodLabels::from_metadata(pod)).unwrap_or_default();
     let mut names = matched.iter().map(|candidate| candidate.metadata.name.as_deref());
     names.any(|name| name == Some(member))
-}
-
-impl MemberPod {
-    /// Formats the pod's name and node for a message.
-    pub(super) fn describe(&self) -> String {
-        match &self.node {
-            Some(node) => format!("`{}` on node `{node}`", self.name),
-            None => format!("`{}`", self.name),
-        }
-    }
-
-    /// Extracts the member state from `pod`. Returns `None` if the pod has finished or is shutting
-    /// down.
-    pub fn new(pod: &Pod) -> Option<Self> {
-        if is_finished_or_terminating(pod) || have_main_containers_finished(pod) {
-            return None;
-        }
-        let status = pod.status.as_ref();
-        let spec = pod.spec.as_ref()?;
-        let sidecar_image = all_containers(pod)
-            .filter(|container| container.name == CONTAINER)
-            .find_map(|container| container.image.clone());
-        let container: Option<&ContainerStatus> = status.and_then(|status| {
-            let init = status.init_container_statuses.iter().flatten();
-            let main = status.container_statuses.iter().flatten();
-            init.chain(main).find(|status| status.name == CONTAINER)
-        });
-        let waiting = container
-            .and_then(|container| container.state.as_ref())
-            .and_then(|state| state.waiting.as_ref())
-            .and_then(|waiting| waiting.reason.clone());
-        let on_node = uses_node_agent(pod);
-        let address = status
-            .and_then(|status| status.pod_ip.as_deref())
-            .and_then(|address| address.parse().ok());
-        let ready = if on_node {
-            address.is_some() && !is_init_container_waiting(pod)
-        } else {
-            container.is_some_and(|container| container.ready)
-        };
-        Some(Self {
-            name: pod.metadata.name.clone()?,
-            uid: pod.metadata.uid.clone().unwrap_or_default(),
-            address,
-            node: spec.node_name.clone(),
-            created: pod.metadata.creation_timestamp.clone(),
-            runs_to_completion: runs_to_completion(spec),
-            ready,
-            is_adopted: is_adopted(pod),
-            on_node,
-            sidecar_image,
-            waiting_reason: waiting,
-            no_tun_device: !ready && container.is_some_and(exited_without_tun_device),
-        })
-    }
-
-    pub fn pod_name(&self, namespace: &str) -> PodName {
-        PodName { namespace: namespace.to_owned(), name: self.name.clone(), uid: self.uid.clone() }
-    }
-
-    /// Returns whether the pod is ready (has keys) and is registered with a key server.
-    ///
-    /// `listed` is whether the key servers list the pod as a member, or `None` if that is unknown.
-    pub fn is_registered(&self, listed: Option<bool>) -> bool {
-        self.ready && listed.unwrap_or(true)
-    }
-
-    /// Marks the pod as not ready because no agent is running on the pod's node.
-    pub fn mark_agent_unavailable(&mut self) {
-        self.ready = false;
-        self.waiting_reason = Some(REASON_NODE_AGENT_UNAVAILABLE.to_owned());
-    }
-
-    /// Marks the pod as not ready because its node is not, so that its status may be stale.
-    pub fn mark_node_unready(&mut self) {
-        self.ready = false;
-        self.waiting_reason = Some(REASON_NODE_NOT_READY.to_owned());
-    }
-
-    /// Returns whether the pod is within its startup grace period. Such a pod is not yet expected
-    /// to be registered with a key server.
-    pub fn is_in_startup_grace_period(&self, now: &Time) -> bool {
-        let created = self.created.as_ref().map(|created| created.0.as_second());
-        created.is_some_and(|created| {
-            now.0.as_second().saturating_sub(created) < STARTUP_GRACE_SECONDS
-        })
-    }
-}
-
-/// Returns whether the container's termination message reports a missing TUN device.
-fn exited_without_tun_device(container: &ContainerStatus) -> bool {
-    let states = [&container.state, &container.last_state];
-    states
-        .into_iter()
-        .flatten()
-        .filter_map(|state| state.terminated.as_ref()?.message.as_deref())
-        .any(|message| message.contains(NO_TUN_DEVICE))
 }

@@ -89,7 +89,8 @@ fn is_management_flow(flow: &Flow) -> bool {
 fn contains_any_port(ranges: &[PortRange], ports: &[u16]) -> bool {
     let contains = |range: &PortRange| {
         let (first, last) = range.0.split_once('-').unwrap_or((&range.0, &range.0));
-        let (first, last) = (first.trim().parse::<u16>(), last.trim().parse::<u16>());
+        let first = first.trim().parse::<u16>();
+        let last = last.trim().parse::<u16>();
         let range = first.ok().zip(last.ok());
         range.is_some_and(|(first, last)| ports.iter().any(|port| (first..=last).contains(port)))
     };

@@ -38,7 +38,8 @@ pub(crate) fn check_spec(member: &GroupMember, group: &GetVpnGroup) -> Result<()
             "a host can join only a group with certificates; with pre-shared keys, use `kubectl getvpn member config`",
         );
     }
-    let (claimed, pod_networks) = (claimed_networks(member), parse_networks(&host.pod_networks));
+    let claimed = claimed_networks(member);
+    let pod_networks = parse_networks(&host.pod_networks);
     for network in &claimed {
         let address = network.addr();
         if address.is_unspecified() || address.is_loopback() || network.broadcast().is_multicast() {

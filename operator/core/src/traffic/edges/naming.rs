@@ -78,7 +78,7 @@ pub fn build_edge(
                     Kind::Host => PeerKind::Host,
                     _ => PeerKind::Workload,
                 },
-                format!("{}/{:.MAX_NAME_CHARS$}", peer.namespace, peer.owner),
+                name_workload(peer),
             ),
             None => (PeerKind::Address, address.to_string()),
         },
@@ -133,4 +133,9 @@ fn name_deny_rule(policy: &GroupPolicy, pod: &Identity, flow: &CountedFlow) -> O
             && covers_ports(&rule.destination_ports, &[(flow.port, flow.port)])
     })?;
     Some(deny_rule_label(association, &rule.name))
+}
+
+/// Returns the name under which an edge has the traffic with `peer`.
+pub fn name_workload(peer: &Identity) -> String {
+    format!("{}/{:.MAX_NAME_CHARS$}", peer.namespace, peer.owner)
 }

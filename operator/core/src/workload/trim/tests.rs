@@ -1,49 +1,20 @@
-#![allow(unsafe_code, reason = "implementing GlobalAlloc requires unsafe code")]
-
-use std::alloc::{GlobalAlloc, Layout, System};
-use std::cell::Cell;
-
 use crds::pod::NO_TUN_DEVICE;
 use k8s_openapi::api::core::v1::Pod;
 use serde_json::{Value, json};
 
 use crate::pods::node_context::{name_servers, probe_ports};
-use crate::resources::group_member::pods::{MemberPod, all_containers, owning_workload};
+use crate::resources::group_member::pods::{all_containers, owning_workload};
+use crate::workload::MemberState;
 use crate::workload::{Workload, last_start_time};
 
-thread_local! {
-    static ALLOCATED_BYTES: Cell<usize> = const { Cell::new(0) };
-}
-
-struct CountingAllocator;
-
-// SAFETY: both methods forward their arguments to the system allocator, which has the same contract.
-unsafe impl GlobalAlloc for CountingAllocator {
-    unsafe fn alloc(&self, layout: Layout) -> *mut u8 {
-        ALLOCATED_BYTES.set(ALLOCATED_BYTES.get().wrapping_add(layout.size()));
-        // SAFETY: the caller upholds the contract of `alloc`.
-        unsafe { System.alloc(layout) }
-    }
-
-    unsafe fn dealloc(&self, memory: *mut u8, layout: Layout) {
-        // SAFETY: the caller upholds the contract of `dealloc`.
-        unsafe { System.dealloc(memory, layout) }
-    }
-}
-
-#[global_allocator]
-static ALLOCATOR: CountingAllocator = CountingAllocator;
-
 /// Returns the bytes that a copy of `pod` takes.
-fn size_in_memory(pod: &Pod) -> usize {
-    let before = ALLOCATED_BYTES.get();
-    std::hint::black_box(Box::new(pod.clone()));
-    ALLOCATED_BYTES.get() - before
+fn size_in_memory(pod: &Pod) -> u64 {
+    allocation_counter::measure(|| drop(std::hint::black_box(Box::new(pod.clone())))).bytes_total
 }
 
 /// Returns a running pod of a Deployment with a sidecar, an init container and five volumes.
 fn application_pod() -> Value {
-    let repeat = |count, item: fn(usize) -> Value| Vec::from_iter((0..count).map(item));
+    let repeat = |count, item: fn(usize) -> Value| (0..count).map(item).collect::<Vec<_>>();
     let mounts = repeat(5, |it| json!({ "name": format!("volume-{it}"), "mountPath": "/data" }));
     let resources = json!({ "requests": { "cpu": "1" }, "limits": { "memory": "1Gi" } });
     let container = |name: &str| {
@@ -53,7 +24,8 @@ fn application_pod() -> Value {
             "volumeMounts": mounts,
         })
     };
-    let (mut sidecar, mut web) = (container("getvpn"), container("web"));
+    let mut sidecar = container("getvpn");
+    let mut web = container("web");
     sidecar["securityContext"] = json!({ "capabilities": { "add": ["NET_ADMIN"] } });
     sidecar["livenessProbe"] = json!({ "httpGet": { "port": 9446 } });
     web["ports"] = json!([{ "name": "http", "containerPort": 8080 }]);
@@ -100,7 +72,8 @@ fn store_and_cache(pod: Value) -> (Pod, Pod) {
 #[test]
 fn cached_member_pod_takes_at_most_12_kib() {
     let (stored, cached) = store_and_cache(application_pod());
-    let (stored, cached) = (size_in_memory(&stored), size_in_memory(&cached));
+    let stored = size_in_memory(&stored);
+    let cached = size_in_memory(&cached);
     println!("{stored} bytes before trimming, {cached} bytes after");
     assert!(cached <= 12 << 10 && stored > 3 * cached);
 }
@@ -108,7 +81,7 @@ fn cached_member_pod_takes_at_most_12_kib() {
 #[test]
 fn cached_member_pod_keeps_what_the_operator_reads() {
     let (stored, cached) = store_and_cache(application_pod());
-    assert_eq!(MemberPod::new(&cached), MemberPod::new(&stored));
+    assert_eq!(MemberState::from_pod(&cached), MemberState::from_pod(&stored));
     assert_eq!(last_start_time(&cached), last_start_time(&stored));
     assert_eq!(owning_workload(&cached), Some(("StatefulSet", "web")));
     assert_eq!(probe_ports(&cached), [8080, 8081, 8082, 9446]);

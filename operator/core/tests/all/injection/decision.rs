@@ -401,7 +401,9 @@ fn node_placement_keeps_containers_and_requires_node_agent() {
 
 #[test]
 fn node_member_inherits_the_agents_node_selector_but_keeps_its_own() {
-    let (objects, mut template, mut pod) = (node_placement_objects(), template(), phone());
+    let objects = node_placement_objects();
+    let mut template = template();
+    let mut pod = phone();
     template.node_selector = [("pool", "vpn"), ("disk", "slow")]
         .map(|(key, value)| (key.to_owned(), value.to_owned()))
         .into();

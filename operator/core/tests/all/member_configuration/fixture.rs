@@ -84,7 +84,7 @@ impl ConfigFixture {
                     host,
                     key_servers: self.key_servers.clone(),
                     service_addresses: self.service_addresses.clone(),
-                    receivers: self.receivers.clone(),
+                    receivers: Some(self.receivers.clone()),
                     links: Vec::new(),
                 }
             })

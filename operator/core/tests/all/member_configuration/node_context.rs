@@ -131,7 +131,8 @@ fn service_destinations_include_cluster_ips_and_endpoints() {
         }))
         .expect("an EndpointSlice")
     };
-    let (own, other) = (slice("kubernetes", "192.0.2.9"), slice("else", "192.0.2.8"));
+    let own = slice("kubernetes", "192.0.2.9");
+    let other = slice("else", "192.0.2.8");
     assert_eq!(
         service_destinations(&service, &[&own, &other]),
         [(address("10.96.0.1"), 443), (address("192.0.2.9"), 6443)]

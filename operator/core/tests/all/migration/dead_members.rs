@@ -1,8 +1,8 @@
 //! Tests migrations with members that are down or released.
 
+use operator_core::member_status::CONDITION_INJECTION_ALLOWED;
 use operator_core::migration::build_released_condition;
 use operator_core::objects::conditions::build_conditions;
-use operator_core::resources::group_member::status::CONDITION_INJECTION_ALLOWED;
 
 use super::*;
 

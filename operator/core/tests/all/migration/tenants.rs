@@ -37,10 +37,12 @@ impl Simulation {
 
     /// Runs for `seconds`, and returns the steps between the pods in the order of their occurrence.
     fn trace(&mut self, seconds: u64) -> Vec<MigrationStep> {
-        let mut steps = Vec::from_iter((0..seconds).map(|_| {
-            self.run(1);
-            self.step_between()
-        }));
+        let mut steps: Vec<_> = (0..seconds)
+            .map(|_| {
+                self.run(1);
+                self.step_between()
+            })
+            .collect();
         steps.dedup();
         steps
     }

@@ -17,7 +17,8 @@ use crate::support::admitted;
 
 #[test]
 fn a_service_is_blocked_only_if_its_pods_would_drop_the_plaintext() {
-    let (pods, others) = (permit("all", "10.244.0.0/16"), permit("all", "10.244.9.0/24"));
+    let pods = permit("all", "10.244.0.0/16");
+    let others = permit("all", "10.244.9.0/24");
     let deny = "name: web, action: Deny, source: 0.0.0.0/0, destination: 0.0.0.0/0, protocol: TCP";
     for (rules, direction, is_blocked) in [
         (&[&*pods][..], "Bidirectional", true),

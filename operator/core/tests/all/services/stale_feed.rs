@@ -72,7 +72,7 @@ fn a_deleted_service_goes_and_a_host_port_stays() {
     state.ports.insert("host".to_owned(), host_port);
     refresh(&mut state, &MEMBERS, true);
     state.apply(&ServiceCatalog::new([], [], &BTreeSet::new()).refresh(&state));
-    assert_eq!(Vec::from_iter(state.ports.keys()), ["host"]);
+    assert_eq!(state.ports.keys().collect::<Vec<_>>(), ["host"]);
 }
 
 #[test]
@@ -98,7 +98,7 @@ fn an_unready_endpoint_stays_only_as_the_operators_fallback_for_an_empty_port() 
         let catalog = ServiceCatalog::new([&service("web", json!({}))], [&slice], &BTreeSet::new());
         state.apply(&catalog.refresh(&state));
         let used = state.ports.values().flat_map(|it| &it.endpoints);
-        let used = Vec::from_iter(used.map(|it| it.address.ip().to_string()));
+        let used: Vec<_> = used.map(|it| it.address.ip().to_string()).collect();
         assert_eq!(used, expected, "{published:?}");
     }
 }

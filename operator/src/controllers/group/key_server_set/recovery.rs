@@ -18,11 +18,11 @@ pub(super) async fn recover_lost_majority(
     goal: &RolloutGoal,
     set_state: &KeyServerSetState,
 ) -> Result<(), Error> {
-    let Some(step) = plan_recovery(goal, &set_state.observed) else {
+    let Some(step) = plan_recovery(goal, &set_state.set.observed) else {
         return Ok(());
     };
     let (RecoveryStep::RecoverFrom(ordinal) | RecoveryStep::Empty(ordinal)) = step;
-    let Some(pod) = set_state.observed.pods.get(&ordinal) else {
+    let Some(pod) = set_state.set.observed.pods.get(&ordinal) else {
         return Ok(());
     };
     if step == RecoveryStep::Empty(ordinal) {

@@ -47,7 +47,7 @@ proptest! {
 
     #[test]
     fn one_key_sends_at_a_time_and_never_after_a_newer_one(keys in chains()) {
-        let history = Vec::from_iter((0..END).map(|it| sending_at(&keys, it)));
+        let history: Vec<_> = (0..END).map(|it| sending_at(&keys, it)).collect();
         prop_assert!(history.iter().all(|it| it.len() <= 1));
         prop_assert!(history.concat().iter().rev().is_sorted());
     }
@@ -72,7 +72,7 @@ proptest! {
     #[test]
     fn a_member_that_switches_early_receives_from_those_that_do_not(mut early in chains()) {
         early.iter_mut().for_each(|it| (it.announced.expires, it.deleted) = (at(2 * END), None));
-        let punctual = Vec::from_iter(early.iter().map(|it| KeyTimes { early_start: None, ..*it }));
+        let punctual: Vec<_> = early.iter().map(|it| KeyTimes { early_start: None, ..*it }).collect();
         for second in 0..END {
             for key in sending_at(&punctual, second) {
                 prop_assert!(at(second) + DELAY < deadlines(&early)[key].delete);

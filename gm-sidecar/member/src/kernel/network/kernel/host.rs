@@ -5,6 +5,7 @@ use std::ops::Range;
 
 use futures::StreamExt;
 use gm_core::ip::Family;
+use gm_firewall::rules::firewall::UplinkAddresses;
 use ipnet::IpNet;
 use rtnetlink::RouteMessageBuilder;
 use rtnetlink::packet_route::AddressFamily;
@@ -28,7 +29,6 @@ use crate::kernel::network::routing_plan::{
     is_link_local, subtract_protected_subnets,
 };
 use crate::kernel::network::source_addresses::build_source_address_map;
-use crate::kernel::nftables::firewall::UplinkAddresses;
 
 /// Preference of the rule for the main table.
 const MAIN_RULE_PREFERENCE: u32 = 32_766;
@@ -99,7 +99,9 @@ impl RtnetlinkClient {
             looping_route,
             uplinks: UplinkAddresses {
                 subnets: addresses.iter().map(|(_, subnet)| *subnet).collect(),
-                lan_addresses: (other_addresses.iter().map(|(_, it)| it.addr()))
+                lan_addresses: other_addresses
+                    .iter()
+                    .map(|(_, it)| it.addr())
                     .filter(|it| !it.is_loopback() && !is_link_local(*it))
                     .collect(),
                 masquerade_sources: build_source_address_map(&egress_routes, |route| {
@@ -213,7 +215,9 @@ fn classify_route(
     addresses: &[(u32, IpNet)],
 ) -> Option<EgressRoute> {
     let mut devices = Vec::new();
-    let (mut metric, mut gateway, mut source) = (0, None, None);
+    let mut metric = 0;
+    let mut gateway = None;
+    let mut source = None;
     for attribute in &route.attributes {
         match attribute {
             RouteAttribute::Oif(index) => devices.push(*index),
@@ -300,8 +304,12 @@ fn parse_rule(message: &RuleMessage) -> Option<HostRule> {
 /// route with one next hop becomes a `throw` route.
 fn parse_route_message(route: &RouteMessage) -> Option<(u32, Route)> {
     let destination = route_destination(route).filter(|it| !is_link_local(it.addr()))?;
-    let (mut device, mut gateway, mut mtu, mut preferred_source) = (None, None, None, None);
-    let (mut metric, mut is_simple) = (0, route.header.kind == RouteType::Unicast);
+    let mut device = None;
+    let mut gateway = None;
+    let mut mtu = None;
+    let mut preferred_source = None;
+    let mut metric = 0;
+    let mut is_simple = route.header.kind == RouteType::Unicast;
     for attribute in &route.attributes {
         match attribute {
             RouteAttribute::Oif(index) => device = Some(*index),

@@ -54,7 +54,8 @@ impl RtnetlinkClient {
         tun: u32,
     ) -> Result<(), NetworkError> {
         let request = self.handle.route().add(build_route_message(route, tun)).replace();
-        let (destination, table) = (route.destination, route.table);
+        let destination = route.destination;
+        let table = route.table;
         let action = || format!("add a route to {destination} in table {table}");
         check_netlink_result(request.execute().await, &[EAFNOSUPPORT], action)
     }
@@ -65,7 +66,8 @@ impl RtnetlinkClient {
         tun: u32,
     ) -> Result<(), NetworkError> {
         let request = self.handle.route().del(build_route_message(route, tun));
-        let (destination, table) = (route.destination, route.table);
+        let destination = route.destination;
+        let table = route.table;
         let action = || format!("delete the route to {destination} in table {table}");
         let deleted = request.execute().await;
         check_netlink_result(deleted, &[ESRCH, ENODEV, EAFNOSUPPORT], action)
@@ -98,7 +100,8 @@ impl RtnetlinkClient {
         })
         .await?;
         self.remove_routes(|found| {
-            let (table, destination) = (route_table_id(found), route_destination(found));
+            let table = route_table_id(found);
+            let destination = route_destination(found);
             found.header.protocol == ROUTE_PROTOCOL
                 && !routes
                     .iter()

@@ -40,7 +40,10 @@ impl RtnetlinkClient {
                 mirror,
             ))]),
         ];
-        let filter = (self.handle.traffic_filter(from.cast_signed()).add())
+        let filter = self
+            .handle
+            .traffic_filter(from.cast_signed())
+            .add()
             .parent(INGRESS_QDISC)
             .protocol((libc::ETH_P_ALL as u16).to_be())
             .u32(&[

@@ -68,7 +68,7 @@ mod tests {
             },
         };
         let params = RoutingParams {
-            mark: crate::kernel::netfilter::layout::Mark::own(None),
+            mark: gm_firewall::layout::Mark::own(None),
             table: 7848,
             tun: "getvpn0".to_owned(),
             interfaces: vec!["eth0".to_owned()],

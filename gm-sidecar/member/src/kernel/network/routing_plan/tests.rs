@@ -127,7 +127,8 @@ fn prefix_splitting_is_bounded() {
     let all = |last: &str| -> Vec<IpNet> {
         (0..200).map(|number| network(&format!("10.{number}.{last}"))).collect()
     };
-    let (unprotected, protected) = (all("0.0/16"), all("1.0/24"));
+    let unprotected = all("0.0/16");
+    let protected = all("1.0/24");
     let split = subtract_protected_subnets(&unprotected, &protected);
     assert!(
         split.len() > unprotected.len()

@@ -6,13 +6,13 @@ use gm_core::ip::Family;
 use gm_core::ip::protocol::{ESP, UDP};
 use gm_core::member::traffic_plan::{RuleOrigin, TrafficPlan};
 use gm_core::spd::Selector;
+use gm_firewall::layout::Mark;
 use ipnet::IpNet;
 
 use super::{
     HostNetwork, MAIN_TABLE_ID, Route, RouteKind, RoutingParams, RoutingPlan, RoutingRule,
     build_acl_entry_rules, to_routing_selector,
 };
-use crate::kernel::netfilter::layout::Mark;
 
 /// Maximum number of source prefixes from which a gateway intercepts ESP. Each prefix adds two
 /// routing rules that the kernel checks for every packet.

@@ -33,16 +33,19 @@ pub(super) async fn release(
     deadline: Instant,
 ) -> Result<bool, CommandError> {
     let subject = format!("node agents of {}", namespaced.namespace);
-    let (mut nodes, mut stranded) = (UnreadyNodes::default(), BTreeMap::new());
+    let mut nodes = UnreadyNodes::default();
+    let mut stranded = BTreeMap::new();
     let mut still_gated = BTreeMap::new();
     let check = async || {
         nodes.refresh(namespaced).await?;
         let pods = list_unfinished_pods(namespaced).await?;
-        let confirmed = match pods.iter().any(uses_node_agent) {
-            true => list_confirmed_pods(namespaced, release).await?,
-            false => BTreeSet::new(),
+        let confirmed = if pods.iter().any(uses_node_agent) {
+            list_confirmed_pods(namespaced, release).await?
+        } else {
+            BTreeSet::new()
         };
-        let (mut awaited, mut released) = (Vec::new(), Vec::new());
+        let mut awaited = Vec::new();
+        let mut released = Vec::new();
         for pod in &pods {
             // A pod without a network has no member, and its agent starts none any more.
             let needs_confirmation =
@@ -66,12 +69,12 @@ pub(super) async fn release(
                 result => result.map(|()| None),
             }
         });
-        let forbidden: Vec<_> =
-            (updates.buffer_unordered(MAX_CONCURRENT_PODS).try_collect()).await?;
+        let forbidden: Vec<_> = updates.buffer_unordered(MAX_CONCURRENT_PODS).try_collect().await?;
         still_gated.extend(forbidden.into_iter().flatten());
-        Ok(match awaited.is_empty() {
-            true => Ok(()),
-            false => Err(format!("not confirmed: {}", format_pods_by_node(awaited))),
+        Ok(if awaited.is_empty() {
+            Ok(())
+        } else {
+            Err(format!("not confirmed: {}", format_pods_by_node(awaited)))
         })
     };
     let advice = "These pods may still be cut off. Repair or upgrade the agents of their nodes and run this command again, or delete the pods; their replacements start without getvpn";
@@ -103,7 +106,7 @@ async fn list_confirmed_pods(
     let selector = format!("{RELEASED_LABEL}={release}");
     let events: Vec<Event> = namespaced.list(Some(&selector), "list Events").await?;
     let confirmations =
-        (events.into_iter()).filter(|it| it.reason.as_deref() == Some(RELEASED_EVENT_REASON));
+        events.into_iter().filter(|it| it.reason.as_deref() == Some(RELEASED_EVENT_REASON));
     Ok(confirmations.map(|it| it.involved_object.uid).collect())
 }
 
@@ -126,8 +129,9 @@ async fn open_readiness_gate(namespaced: &Connection, pod: &Pod) -> Result<(), C
     });
     // A strategic merge patch keeps the kubelet's conditions.
     let patch = Patch::Strategic(json!({ "status": { "conditions": [condition] } }));
-    let (pods, name) = (namespaced.namespaced_api::<Pod>(), pod.name_any());
-    match (pods.patch_status(&name, &namespaced.patch_params(), &patch)).await {
+    let pods = namespaced.namespaced_api::<Pod>();
+    let name = pod.name_any();
+    match pods.patch_status(&name, &namespaced.patch_params(), &patch).await {
         Err(kube::Error::Api(status)) if status.code == 404 => Ok(()),
         patched => patched
             .map(drop)

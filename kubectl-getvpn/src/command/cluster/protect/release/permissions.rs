@@ -27,7 +27,7 @@ pub(super) async fn check(connection: &Connection, targets: &[Target]) -> Result
         if target.member_pods.iter().any(uses_node_agent) {
             permissions.add::<Event>(&["list"], &namespace);
         }
-        let sidecars = (target.member_pods.iter()).filter(|pod| runs_sidecar_member(pod));
+        let sidecars = target.member_pods.iter().filter(|pod| runs_sidecar_member(pod));
         add_restart_permissions(&mut permissions, sidecars);
         for member in &target.members {
             if is_created_by_namespace_protection(&member.metadata) {

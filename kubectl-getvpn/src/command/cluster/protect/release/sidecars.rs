@@ -28,14 +28,17 @@ pub(super) async fn release(
     deadline: Instant,
 ) -> Result<bool, CommandError> {
     let subject = format!("sidecars of {}", namespaced.namespace);
-    let (mut nodes, mut restarted) = (UnreadyNodes::default(), BTreeSet::new());
+    let mut nodes = UnreadyNodes::default();
+    let mut restarted = BTreeSet::new();
     let mut is_released_by_uid = BTreeMap::new();
-    let (mut stranded, mut bare) = (Vec::new(), Vec::new());
+    let mut stranded = Vec::new();
+    let mut bare = Vec::new();
     let check = async || {
         nodes.refresh(namespaced).await?;
         let mut pods = list_unfinished_pods(namespaced).await?;
         pods.retain(runs_sidecar_member);
-        let untried = (pods.iter())
+        let untried = pods
+            .iter()
             .filter(|it| !nodes.has_pod(it) && !is_released_by_uid.contains_key(&it.uid()));
         let attempts = stream::iter(untried)
             .map(async |pod| (pod.uid(), release_or_report(namespaced, pod).await));
@@ -55,9 +58,10 @@ pub(super) async fn release(
                 restart_workload(namespaced, kind, name).await?;
             }
         }
-        Ok(match pods.is_empty() {
-            true => Ok(()),
-            false => Err(format!("not replaced yet: {}", format_pods_by_node(&pods))),
+        Ok(if pods.is_empty() {
+            Ok(())
+        } else {
+            Err(format!("not replaced yet: {}", format_pods_by_node(&pods)))
         })
     };
     let advice =

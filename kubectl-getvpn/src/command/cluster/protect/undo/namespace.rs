@@ -87,7 +87,8 @@ impl RemainingWork {
             Err(error) if error.is_forbidden() => Vec::new(),
             listed => listed?,
         };
-        let groups: Vec<_> = (groups.iter())
+        let groups: Vec<_> = groups
+            .iter()
             .filter(|it| build_disallow_namespace_patch(it, &namespaced.namespace).is_some())
             .map(GroupKey::from_group)
             .collect();
@@ -187,7 +188,7 @@ impl RemainingWork {
             let is_announced = |member: &GroupMember| {
                 let is_complete = member.migration().is_none_or(|it| it.from.is_none());
                 is_released(member)
-                    && (is_complete || find_rejection(&json!(member.status)).is_some())
+                    && (is_complete || member.status.as_ref().and_then(find_rejection).is_some())
             };
             let mut for_pods = members.iter().filter(|it| it.spec.pod_selector.is_some());
             Ok(for_pods.find(|it| !is_announced(it)).map_or(Ok(()), |it| {
@@ -200,8 +201,10 @@ impl RemainingWork {
     /// Takes all pods out of the group and deletes the GroupMember that `protect` created. Returns
     /// `false` on timeout.
     pub(super) async fn remove_members(&self, deadline: Instant) -> Result<bool, CommandError> {
-        let (namespaced, namespace) = (&self.namespaced, &self.namespaced.namespace);
-        let (mut nodes, mut stranded) = (UnreadyNodes::default(), Vec::new());
+        let namespaced = &self.namespaced;
+        let namespace = &self.namespaced.namespace;
+        let mut nodes = UnreadyNodes::default();
+        let mut stranded = Vec::new();
         let have_left = async || {
             nodes.refresh(namespaced).await?;
             let mut pods = list_eligible_pods(namespaced).await?;
@@ -301,7 +304,7 @@ impl RemainingWork {
     /// take the pods back.
     async fn end_release(&self) -> Result<(), CommandError> {
         let name = &self.namespaced.namespace;
-        let injection = (self.keeps_group_members).then_some(labels::INJECTION_DISABLED);
+        let injection = self.keeps_group_members.then_some(labels::INJECTION_DISABLED);
         let labels = json!({ RELEASED_LABEL: null, labels::NAMESPACE_INJECTION_LABEL: injection });
         label_namespace(&self.namespaced, name, &labels).await?;
         try_println!("namespace {name}: the release is finished");
@@ -321,7 +324,7 @@ pub(in crate::command::cluster) async fn disable_injection(
 
 async fn delete_member(namespaced: &Connection) -> Result<Option<GroupMember>, ClusterError> {
     let api = namespaced.namespaced_api::<GroupMember>();
-    (namespaced.delete(&api, DEFAULT_GROUP_MEMBER_NAME, "delete the GroupMember")).await
+    namespaced.delete(&api, DEFAULT_GROUP_MEMBER_NAME, "delete the GroupMember").await
 }
 
 /// Adds what it takes to remove a namespace from the group `home`/`name`, if `protect` created that.
@@ -335,7 +338,7 @@ pub(in crate::command::cluster::protect) async fn add_group_permissions(
     let needs_patch =
         match groups.get_opt(name).await {
             Err(error) if is_forbidden(&error) => true,
-            found => (found.map_err(ClusterError::wrap_api_error("read the group"))?).is_some_and(
+            found => found.map_err(ClusterError::wrap_api_error("read the group"))?.is_some_and(
                 |group| build_disallow_namespace_patch(&group, &namespaced.namespace).is_some(),
             ),
         };

@@ -269,13 +269,14 @@ impl ChangeBuilder<'_> {
         self.changes.replace_commands(
             "Apply the new access list to the crypto map.",
             &map.command,
-            &Vec::from_iter(old),
+            &old.collect::<Vec<_>>(),
             &[format!("match address {name}")],
         );
     }
 
     fn switch_key_servers(&mut self, joined: &RouterGroupConfig<'_>, key_servers: &[Ipv4Addr]) {
-        let (mut old, mut new) = (joined.group.client_commands.clone(), Vec::new());
+        let mut old = joined.group.client_commands.clone();
+        let mut new = Vec::new();
         let identity = joined.plan.identity;
         let number = group::identity_to_group_id(identity);
         if identity != GroupIdentity::Number(number) {

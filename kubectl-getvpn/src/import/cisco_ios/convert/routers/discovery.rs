@@ -68,9 +68,10 @@ pub(super) fn discover_routers<'a>(
             device: None,
             addresses: address.into_iter().collect(),
             vrfs: BTreeSet::from([None]),
-            memberships: Vec::from_iter(
-                plans.into_iter().map(|plan| RouterGroupMembership { plan, configured: None }),
-            ),
+            memberships: plans
+                .into_iter()
+                .map(|plan| RouterGroupMembership { plan, configured: None })
+                .collect::<Vec<_>>(),
         };
     for address in given.routers.iter().filter(|it| taken.insert(**it)) {
         routers.push(without_config(Some(*address), plans.iter().collect()));

@@ -110,7 +110,7 @@ fn build_authorization(
         .filter(|router| router.device.is_some() || router.memberships.len() == 1)
         .flat_map(|router| &router.addresses)
         .map(|address| IpNet::V4((*address).into()))
-        .filter(|host| (listed.iter()).all(|nets| nets.iter().any(|net| net.contains(host))))
+        .filter(|host| listed.iter().all(|nets| nets.iter().any(|net| net.contains(host))))
         .collect();
     let known = IpNet::aggregate(&known);
     let reason = if by_name.is_some() {

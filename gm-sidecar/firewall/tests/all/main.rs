@@ -1,0 +1,9 @@
+//! Tests of the tables that need no kernel. The member's tests compare the tracer with one.
+
+mod access_list;
+mod drops;
+mod filters;
+mod golden;
+mod members;
+mod roster;
+mod traced;
