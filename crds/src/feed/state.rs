@@ -258,18 +258,22 @@ impl Update {
 
     /// Returns the update that turns `old` into `new`. Unlike [`Self::diff`], uses the `ports`
     /// argument in place of `new.ports`.
-    pub fn diff_with_ports(old: &FeedState, new: &FeedState, mut ports: PortMap<'_>) -> Self {
+    pub fn diff_with_ports(old: &FeedState, new: &FeedState, ports: PortMap<'_>) -> Self {
         let mut remove = old.difference(new);
         let mut add = new.difference(old);
         add.keys = map_difference(&new.keys, &old.keys);
+        let mut ports = ports.into_iter().peekable();
         for (key, before) in &old.ports {
-            let after = ports.remove(key.as_str()).unwrap_or_default();
+            while let Some((key, port)) = ports.next_if(|(new, _)| *new < key.as_str()) {
+                add.ports.insert(key.to_owned(), port.into_owned());
+            }
+            let (_, after) = ports.next_if(|(new, _)| new == key).unwrap_or_default();
             if *after != *before {
                 remove.ports.insert(key.clone(), before.difference(&after));
                 add.ports.insert(key.clone(), after.difference(before));
             }
         }
-        add.ports.extend(ports.into_iter().map(|(key, port)| (key.to_owned(), port.into_owned())));
+        add.ports.extend(ports.map(|(key, port)| (key.to_owned(), port.into_owned())));
         for items in [&mut remove, &mut add] {
             items.ports.retain(|_, port| !port.is_empty());
         }
@@ -365,7 +369,11 @@ fn map_difference<K: Ord + Clone, V: PartialEq + Clone>(
     map: &BTreeMap<K, V>,
     other: &BTreeMap<K, V>,
 ) -> BTreeMap<K, V> {
-    let changed = map.iter().filter(|(key, it)| other.get(key) != Some(it));
+    let mut others = other.iter().peekable();
+    let changed = map.iter().filter(|entry| {
+        while others.next_if(|other| other.0 < entry.0).is_some() {}
+        others.peek() != Some(entry)
+    });
     changed.map(|(key, it)| (key.clone(), it.clone())).collect()
 }
 

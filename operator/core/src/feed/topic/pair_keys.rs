@@ -7,7 +7,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use crds::feed::FeedState;
 use crds::node_member::PodName;
-use crds::pair_keys::{Owner, PeerKey, PublicKey};
+use crds::pair_keys::{Owner, PeerKey};
 use ipnet::IpNet;
 
 use super::{MemberPodEntry, MembershipTopic};
@@ -29,14 +29,19 @@ pub(super) struct Keys {
     owners: BTreeMap<IpNet, Owner>,
     /// UIDs of the members that claim what another member has, or may have.
     refused: BTreeSet<String>,
-    /// The last key of each member, by UID. It outlasts a join without a key.
-    latest: BTreeMap<String, PublicKey>,
     unreported: Vec<(PodName, KeyWarning)>,
 }
 
 impl Keys {
     pub(super) fn is_refused(&self, uid: &str) -> bool {
         self.refused.contains(uid)
+    }
+
+    /// Warns if `entry` has another key than at its last join with one.
+    pub(super) fn record_join(&mut self, uid: &String, entry: &MemberPodEntry) {
+        if entry.public_key.zip(entry.earlier_key).is_some_and(|(new, old)| new != old) {
+            self.unreported.push((name_member((uid, entry)), KeyWarning::Replaced));
+        }
     }
 }
 
@@ -52,31 +57,31 @@ impl MembershipTopic {
 
     pub(super) fn add_keys(&mut self, items: &mut FeedState) {
         let Some(keys) = &mut self.keys else { return };
-        let mut claims = BTreeMap::<IpNet, Vec<Claim<'_>>>::new();
-        keys.latest.retain(|uid, _| self.pods.contains_key(uid));
-        for claim @ (uid, entry) in &self.pods {
-            if let Some(key) = entry.public_key
-                && keys.latest.get(uid) != Some(&key)
-                && keys.latest.insert(uid.clone(), key).is_some()
-            {
-                keys.unreported.push((name_member(claim), KeyWarning::Replaced));
-            }
+        // This runs for each update, and sorting is several times faster than filling a map.
+        let mut claims = Vec::with_capacity(self.pods.len());
+        for claim @ (_, entry) in &self.pods {
             let addresses = entry.addresses.iter().copied().map(IpNet::from);
-            for network in addresses.chain(entry.networks.iter().copied()) {
-                claims.entry(network).or_default().push(claim);
-            }
+            let networks = addresses.chain(entry.networks.iter().copied());
+            claims.extend(networks.map(|network| (network, claim)));
         }
+        claims.sort_by_key(|(network, _)| *network);
         let published = self.publisher.published_state();
-        let owners = std::mem::take(&mut keys.owners);
         let was_refused = std::mem::take(&mut keys.refused);
-        for (network, all) in claims {
+        let mut owners = Vec::with_capacity(claims.len());
+        let mut peer_keys = Vec::with_capacity(claims.len());
+        let mut candidates = Vec::new();
+        for all in claims.chunk_by(|first, second| first.0 == second.0) {
+            let network = all[0].0;
+            let all = all.iter().map(|(_, claim)| *claim);
             // An administrator has declared the addresses of hosts.
             let is_for_hosts = items.hosts.keys().any(|it| it.contains(&network));
-            let winner = if is_for_hosts {
-                let hosts = all.iter().filter(|(_, it)| it.is_host && it.public_key.is_some());
-                choose_owner(&hosts.copied().collect::<Vec<_>>(), owners.get(&network))
-            } else {
-                choose_owner(&all, owners.get(&network))
+            candidates.clear();
+            candidates.extend(all.clone().filter(|(_, entry)| {
+                !is_for_hosts || (entry.is_host && entry.public_key.is_some())
+            }));
+            let winner = match candidates[..] {
+                [only] => Some(only),
+                _ => choose_owner(&candidates, keys.owners.get(&network)),
             };
             for (uid, entry) in all {
                 let is_refused = entry.public_key.is_some()
@@ -88,14 +93,16 @@ impl MembershipTopic {
             }
             let Some((uid, entry)) = winner else { continue };
             let owner = Owner(entry.owner);
-            keys.owners.insert(network, owner);
+            owners.push((network, owner));
             if let Some(key) = entry.public_key.map(|key| PeerKey { owner, key }) {
-                items.keys.insert(network, key);
+                peer_keys.push((network, key));
                 if published.and_then(|it| it.keys.get(&network)) != Some(&key) {
                     self.changed.push((uid.clone(), true));
                 }
             }
         }
+        keys.owners = owners.into_iter().collect();
+        items.keys = peer_keys.into_iter().collect();
     }
 
     /// Returns each warning once.
