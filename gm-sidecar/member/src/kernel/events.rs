@@ -69,13 +69,18 @@ impl RulesetWatcher {
         }
     }
 
-    pub(super) fn set_listening(&mut self, listens: bool) -> io::Result<()> {
-        let socket = self.socket.socket_mut();
-        if listens {
-            socket.add_membership(NFNLGRP_NFTABLES)
-        } else {
-            socket.drop_membership(NFNLGRP_NFTABLES)
-        }
+    /// Stops receiving events, for a large write. Call [`Self::resume`] after it.
+    pub(super) fn pause(&mut self) -> io::Result<()> {
+        self.socket.socket_mut().drop_membership(NFNLGRP_NFTABLES)
+    }
+
+    /// Receives events again. `was_alone` tells whether no other program has written since before
+    /// the pause, and this returns its answer. It runs last, so that no write goes unnoticed.
+    pub(super) fn resume(&mut self, was_alone: impl FnOnce() -> bool) -> bool {
+        let is_listening = self.socket.socket_mut().add_membership(NFNLGRP_NFTABLES).is_ok();
+        let was_alone = was_alone();
+        self.changes.lost_events |= !(is_listening && was_alone);
+        was_alone
     }
 
     pub(super) fn read_pending_events(&mut self) {
@@ -138,6 +143,7 @@ impl RulesetWatcher {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::kernel::netfilter::messages::read_generation;
     use crate::kernel::netfilter::nft::apply_nft_script;
     use crate::test_support::test_netns::{in_new_netns, runtime};
 
@@ -162,6 +168,34 @@ mod tests {
                 (vec![TableId::Firewall], false)
             );
             assert_eq!(changes_after("flush ruleset"), (vec![TableId::Firewall], true));
+        });
+    }
+
+    #[test]
+    #[ignore = "needs root"]
+    fn a_write_during_a_pause_counts_as_lost_events_unless_it_is_the_members_own() {
+        in_new_netns(|| {
+            let runtime = runtime();
+            let _context = runtime.enter();
+            let socket = netlink_sys::Socket::new(NETLINK_NETFILTER).expect("a socket");
+            let generation = || read_generation(&socket).expect("the generation");
+            let write = || {
+                apply_nft_script(&"table inet getvpn_m-1 { chain c { drop; }; }".into())
+                    .expect("nft");
+            };
+            let mut watcher = RulesetWatcher::subscribe("m-1").expect("a socket");
+            for (writes, lost_events) in [(1, false), (2, true)] {
+                let before = generation();
+                watcher.pause().expect("a pause");
+                (0..writes).for_each(|_| write());
+                assert_eq!(watcher.resume(|| generation() == before + 1), !lost_events);
+                watcher.read_pending_events();
+                let changes = std::mem::take(&mut watcher.changes);
+                assert_eq!(changes, ForeignChanges { lost_events, ..ForeignChanges::default() });
+            }
+            write();
+            watcher.read_pending_events();
+            assert_eq!(watcher.changes.tables, [TableId::Firewall].into());
         });
     }
 }

@@ -92,26 +92,22 @@ impl Writer {
         self.watcher.read_pending_events();
         let is_fill = changes.iter().all(|change| change.action == Action::Fill);
         let elements: usize = changes.iter().map(|change| change.elements.count()).sum();
-        let is_quiet = is_fill || elements > MAX_ELEMENTS_WITH_EVENTS;
-        if is_quiet {
-            self.watcher.set_listening(false).map_err(FirewallError::Netlink)?;
-        }
-        let written = self.transact(rules, &names, changes);
-        let listens = if is_quiet { self.watcher.set_listening(true) } else { Ok(()) };
-        let was_alone = |transactions| {
-            read_generation(&self.socket).ok() == Some(before.wrapping_add(transactions))
+        let was_alone = |socket: &Socket, transactions| {
+            read_generation(socket).ok() == Some(before.wrapping_add(transactions))
         };
-        if is_quiet {
-            // A failed write alone must not look like lost events, which would repeat it at once.
-            let was_alone = was_alone(written.as_ref().map_or(0, |(_, count)| *count));
-            self.watcher.changes.lost_events |= !was_alone || listens.is_err();
-            if is_fill && !was_alone {
-                return Err(FirewallError::Rejected("the sets may be incomplete".to_owned()));
-            }
-            return written.map(drop);
+        if !is_fill && elements <= MAX_ELEMENTS_WITH_EVENTS {
+            let (port, _) = self.transact(rules, &names, changes)?;
+            self.watcher.skip_own_events(port, || was_alone(&self.socket, 1));
+            return Ok(());
         }
-        self.watcher.skip_own_events(written?.0, || was_alone(1));
-        Ok(())
+        self.watcher.pause().map_err(FirewallError::Netlink)?;
+        let written = self.transact(rules, &names, changes);
+        // A failed write alone must not look like lost events, which would repeat it at once.
+        let transactions = written.as_ref().map_or(0, |(_, count)| *count);
+        if !self.watcher.resume(|| was_alone(&self.socket, transactions)) && is_fill {
+            return Err(FirewallError::Rejected("the sets may be incomplete".to_owned()));
+        }
+        written.map(drop)
     }
 
     /// Returns the netlink port that has written, and the number of transactions.
