@@ -91,6 +91,11 @@ impl Load<'_> {
         let Self { cluster, population, agents, .. } = self;
         let started = Instant::now();
         let known = population.namespaces().count() as u32;
+        // Each new namespace sends every member a rekey, so all of them come before their pods.
+        cluster.with_client(async |client| {
+            objects::create_namespaces(client, known..namespaces).await
+        })?;
+        println!("{namespaces} namespaces after {:.0?}", started.elapsed());
         for known in (known..namespaces).step_by(PARALLEL_REQUESTS) {
             let first = population.pods.len();
             let next = namespaces.min(known + PARALLEL_REQUESTS as u32);
@@ -147,6 +152,7 @@ impl Load<'_> {
         self.print_memory("memory with traffic counts")?;
         self.write_report()?;
         println!("  {}", self.real.compare_starts()?);
+        println!("  {}", self.real.start_together()?);
         Ok(())
     }
 

@@ -45,7 +45,7 @@ pub(super) struct SimulatedCluster {
 }
 
 impl SimulatedCluster {
-    /// Adds nodes and namespaces, until there are `namespaces`.
+    /// Adds nodes, pods and Services, until the first `namespaces` are filled.
     pub(super) async fn grow(&mut self, client: &Client, namespaces: u32) -> Result<()> {
         let namespaces = namespaces as usize;
         let nodes = self.tokens.len()..(namespaces * PODS_PER_NAMESPACE).div_ceil(PODS_PER_NODE);
@@ -179,6 +179,11 @@ async fn set_status(client: &Client, namespace: &str, pod: &str, status: Value) 
     Ok(())
 }
 
+pub(super) async fn create_namespaces(client: &Client, numbers: Range<u32>) -> Result<()> {
+    let create = async |number| create_namespace(client, &format!("load-{number}"), true).await;
+    stream::iter(numbers).map(create).buffer_unordered(4 * PARALLEL_REQUESTS).try_collect().await
+}
+
 pub(super) async fn create_namespace(
     client: &Client,
     name: &str,
@@ -260,7 +265,6 @@ async fn fill_namespace(
     number: usize,
     nodes: &Range<usize>,
 ) -> Result<Vec<SimulatedPod>> {
-    create_namespace(client, &format!("load-{number}"), true).await?;
     let mut pods = Vec::new();
     for index in number * PODS_PER_NAMESPACE..(number + 1) * PODS_PER_NAMESPACE {
         let pod = create_pod(client, index, index, nodes.start + index % nodes.len()).await?;

@@ -20,7 +20,7 @@ pub(super) const NAMESPACE: &str = "load-members";
 const PLAIN_NAMESPACE: &str = "load-plain";
 /// Number of pods in each round of [`RealPods::compare_starts`].
 const STARTS: u32 = 20;
-/// More would starve the control plane of a large cluster, which shares the CPUs.
+/// More would delay the control plane's other work, which is subtracted as idle time.
 const PARALLEL_STARTS: usize = 4;
 
 pub(super) struct RealPods<'a> {
@@ -94,19 +94,16 @@ impl<'a> RealPods<'a> {
         std::thread::sleep(SETTLE_TIME);
         let idle = (read()? - before) / SETTLE_TIME.as_secs_f64();
         let mut totals = [0.0; 2];
+        let names = name_starting_pods();
         for round in 0..4 {
             let kind = [PodKind::Init, PodKind::Node][round % 2];
-            let names: Vec<_> = (0..STARTS).map(|number| format!("start-{number}")).collect();
             let before = read()?;
             let started = Instant::now();
             for names in names.chunks(PARALLEL_STARTS) {
                 start_pods(self.cluster, kind, NODES[1], names)?;
             }
             totals[round % 2] += read()? - before - idle * started.elapsed().as_secs_f64();
-            let mut delete = vec!["-n", namespace_for(kind), "delete", "pods"];
-            delete.extend(names.iter().map(String::as_str));
-            self.cluster.kubectl(&delete)?;
-            std::thread::sleep(SETTLE_TIME);
+            delete_pods(self.cluster, kind, &names)?;
         }
         let [init, member] = totals.map(|total| total / f64::from(2 * STARTS));
         Ok(format!(
@@ -114,6 +111,28 @@ impl<'a> RealPods<'a> {
             member / init
         ))
     }
+
+    /// Starts member pods all at once on one node, as a rollout does.
+    pub(super) fn start_together(&self) -> Result<String> {
+        let names = name_starting_pods();
+        let started = Instant::now();
+        start_pods(self.cluster, PodKind::Node, NODES[1], &names)?;
+        let elapsed = started.elapsed();
+        delete_pods(self.cluster, PodKind::Node, &names)?;
+        Ok(format!("{STARTS} starts at once: ready after {elapsed:.0?}"))
+    }
+}
+
+fn name_starting_pods() -> Vec<String> {
+    (0..STARTS).map(|number| format!("start-{number}")).collect()
+}
+
+fn delete_pods(cluster: &Cluster, kind: PodKind, names: &[String]) -> Result<()> {
+    let mut delete = vec!["-n", namespace_for(kind), "delete", "pods"];
+    delete.extend(names.iter().map(String::as_str));
+    cluster.kubectl(&delete)?;
+    std::thread::sleep(SETTLE_TIME);
+    Ok(())
 }
 
 fn namespace_for(kind: PodKind) -> &'static str {
