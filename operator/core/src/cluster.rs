@@ -22,7 +22,7 @@ use k8s_openapi::jiff::Timestamp;
 
 pub use index::{
     Index, NamespaceResources, Object, ObjectKind, Reads, ReportSource, Selection,
-    ValidatedNamespace, ValidationResults, View,
+    ValidatedNamespace, ValidationResults, View, Waiters,
 };
 
 /// One moment on both clocks.

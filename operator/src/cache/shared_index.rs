@@ -2,13 +2,12 @@
 
 use std::collections::btree_map::Entry;
 use std::collections::{BTreeMap, BTreeSet};
-use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, Mutex, PoisonError, RwLock, RwLockReadGuard};
 use std::time::{Duration, Instant};
 
 use kube::runtime::watcher::Event;
 use kube::{Resource, ResourceExt};
-use operator_core::cluster::{Index, Now, Object, ObjectKind, Options, Reads, View};
+use operator_core::cluster::{Index, Now, Object, ObjectKind, Options, Reads, View, Waiters};
 use operator_core::objects::decode::Decoded;
 use runtime::{clock, lock};
 use tokio::sync::{oneshot, watch};
@@ -26,8 +25,7 @@ pub struct SharedIndex(Arc<Inner>);
 
 struct Inner {
     index: RwLock<Index>,
-    waiters: Mutex<BTreeMap<u64, (Reads, oneshot::Sender<()>)>>,
-    next_waiter: AtomicU64,
+    waiters: Mutex<Waiters<oneshot::Sender<()>>>,
     revision: watch::Sender<u64>,
 }
 
@@ -36,7 +34,6 @@ impl SharedIndex {
         Self(Arc::new(Inner {
             index: RwLock::new(Index::new(options)),
             waiters: Mutex::default(),
-            next_waiter: AtomicU64::new(0),
             revision: watch::Sender::new(0),
         }))
     }
@@ -59,10 +56,10 @@ impl SharedIndex {
     pub(crate) fn update(&self, change: impl FnOnce(&mut Index)) {
         let mut index = self.0.index.write().unwrap_or_else(PoisonError::into_inner);
         let before = index.revision();
-        change(&mut index);
+        let changes = index.track_changes(change);
         if index.revision() != before {
             // Dropping a sender wakes its waiter.
-            lock(&self.0.waiters).retain(|_, (reads, _)| !index.has_changed(reads));
+            drop(lock(&self.0.waiters).take_changed(&changes));
             self.0.revision.send_replace(index.revision());
         }
     }
@@ -78,18 +75,18 @@ impl SharedIndex {
 
         impl Drop for Registration<'_> {
             fn drop(&mut self) {
-                lock(&self.0.waiters).remove(&self.1);
+                lock(&self.0.waiters).remove(self.1);
             }
         }
 
-        let registration =
-            Registration(&self.0, self.0.next_waiter.fetch_add(1, Ordering::Relaxed));
         let (sender, woken) = oneshot::channel();
-        {
+        let id = {
+            // `update` takes the locks in the same order.
             let index = self.lock();
-            let waiter = Some((reads, sender)).filter(|(reads, _)| !index.has_changed(reads));
-            lock(&self.0.waiters).extend(waiter.map(|waiter| (registration.1, waiter)));
-        }
+            lock(&self.0.waiters).insert(&index, &reads, sender)
+        };
+        drop(reads);
+        let _registration = id.map(|id| Registration(&self.0, id));
         let _ = woken.await;
         tokio::time::sleep(DEBOUNCE_INTERVAL).await;
     }

@@ -54,6 +54,8 @@ pub struct Feeds {
     cluster: ClusterState,
     sources: NamespaceSources,
     reads: Reads,
+    /// The revision of the index at the last poll.
+    revision: u64,
     needs_publish: bool,
     next_batch: Instant,
     next_fast_heartbeat: Instant,
@@ -70,6 +72,7 @@ impl Feeds {
             cluster: ClusterState { elected_at: now.seconds(), ..ClusterState::default() },
             sources: NamespaceSources::default(),
             reads: Reads::default(),
+            revision: 0,
             needs_publish: false,
             next_batch: now.instant,
             next_fast_heartbeat: now.instant,
@@ -137,7 +140,10 @@ impl Feeds {
 
     /// Publishes what has changed in `index`, and returns what the caller must do.
     pub fn poll(&mut self, index: &Index, now: Now) -> Vec<Output> {
-        self.needs_publish |= index.has_changed(&self.reads)
+        // Each acknowledgement causes a call, and `reads` grows with the cluster.
+        let is_new = std::mem::replace(&mut self.revision, index.revision()) != index.revision();
+        self.needs_publish = self.needs_publish
+            || (is_new && index.has_changed(&self.reads))
             || self.next_publish().is_some_and(|at| at <= now.instant);
         if self.needs_publish && now.instant >= self.next_batch {
             self.needs_publish = false;

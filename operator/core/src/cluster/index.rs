@@ -8,6 +8,7 @@ mod reports;
 mod resources;
 mod settings;
 mod view;
+mod waiters;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
@@ -38,6 +39,7 @@ pub use reads::{Reads, Selection};
 pub use reports::ReportSource;
 pub use settings::{NamespaceResources, ValidatedNamespace, ValidationResults};
 pub use view::View;
+pub use waiters::Waiters;
 
 /// An object that a watch has received.
 #[derive(Clone, Debug)]

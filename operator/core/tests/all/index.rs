@@ -13,7 +13,9 @@ use operator_core::cluster::member::{MemberInputs, plan_member};
 use operator_core::cluster::node_agents::{
     compare_members, confirm_joining, count_nodes_without_agent, has_left,
 };
-use operator_core::cluster::{Index, Now, Object, ObjectKind, Options, Reads, Selection, View};
+use operator_core::cluster::{
+    Index, Now, Object, ObjectKind, Options, Reads, Selection, View, Waiters,
+};
 use operator_core::resources::group_sharing::GroupKey;
 use operator_core::traffic::edges::Owner;
 use operator_core::traffic::ledgers::Ledgers;
@@ -400,4 +402,27 @@ fn an_exception_for_a_node_includes_the_address_in_its_cilium_node() {
     assert!(!is_exempt(&cluster));
     cluster.index.set_plugin_policies(found);
     assert!(is_exempt(&cluster));
+}
+
+#[test]
+fn a_change_takes_only_the_waiters_that_have_read_it() {
+    let mut cluster = Cluster::new();
+    let mut waiters = Waiters::default();
+    let own = cluster.track(|view| _ = view.pod("shop", "web-3"));
+    let other = cluster.track(|view| _ = view.pod("shop", "web-4"));
+    let both = cluster.track(|view| _ = ["web-3", "web-4"].map(|name| view.pod("shop", name)));
+    for (name, reads) in [("own", &own), ("other", &other), ("both", &both)] {
+        waiters.insert(&cluster.index, reads, name).expect("nothing has changed");
+    }
+    let cancelled = waiters.insert(&cluster.index, &own, "cancelled").expect("an ID");
+    assert_eq!(waiters.remove(cancelled), Some("cancelled"));
+
+    let now = cluster.now.instant;
+    let deleted =
+        cluster.index.track_changes(|index| index.delete(ObjectKind::Pod, "shop", "web-3", now));
+    assert_eq!(waiters.take_changed(&deleted), ["own", "both"]);
+    assert_eq!(waiters.insert(&cluster.index, &own, "late"), None);
+    let added = Object::Pod(parse(pod(4, |_| ())));
+    let added = cluster.index.track_changes(|index| index.apply(added, now));
+    assert_eq!(waiters.take_changed(&added), ["other"]);
 }

@@ -73,17 +73,22 @@ impl Key<'_> {
 pub(super) struct Counters {
     by_slot: Vec<u32>,
     pub(super) total: u64,
+    /// The changed slots, while a caller collects them.
+    pub(super) changed: Option<Vec<u32>>,
 }
 
 impl Counters {
     pub(super) fn new() -> Self {
-        Self { by_slot: vec![0; SLOTS], total: 0 }
+        Self { by_slot: vec![0; SLOTS], total: 0, changed: None }
     }
 
     pub(super) fn record_change(&mut self, key: Key<'_>) {
-        let counter = &mut self.by_slot[key.slot()];
-        *counter = counter.wrapping_add(1);
+        let slot = key.slot();
+        self.by_slot[slot] = self.by_slot[slot].wrapping_add(1);
         self.total += 1;
+        if let Some(changed) = &mut self.changed {
+            changed.push(slot as u32);
+        }
     }
 
     pub(super) fn record_read(&self, key: Key<'_>, reads: &mut Reads) {
@@ -121,6 +126,10 @@ impl Reads {
     #[must_use]
     pub fn without_volatile(&self) -> Self {
         Self(self.0.iter().filter(|read| !read.is_volatile).copied().collect())
+    }
+
+    pub(super) fn slots(&self) -> impl Iterator<Item = u32> {
+        self.0.iter().map(|read| read.slot)
     }
 
     pub(super) fn count(&self) -> usize {
