@@ -130,7 +130,7 @@ struct Runner {
     enforce_at: Option<Instant>,
     /// See [`RunOptions::open_until`].
     open_until: Option<Instant>,
-    /// The rules at the time when free memory was last returned.
+    /// The kernel's rules at the time when free memory was last returned.
     settled_rules: Weak<Rules>,
     health: Health,
     latest: LatestReport,

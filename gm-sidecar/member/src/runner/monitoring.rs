@@ -49,10 +49,8 @@ impl Runner {
             self.kernel.update_rules(|it| it.has_fast_path = true);
         }
         self.kernel.update_elements(|it| it.esp_flows = Arc::new(flows));
-        let rules = Arc::downgrade(&rules);
-        if ticks.is_multiple_of(RELEASE_INTERVAL_TICKS) && !self.settled_rules.ptr_eq(&rules) {
-            self.settled_rules = rules;
-            runtime::memory::release_free_memory();
+        if ticks.is_multiple_of(RELEASE_INTERVAL_TICKS) {
+            self.release_memory_after_new_rules();
         }
         if ticks.is_multiple_of(POLL_INTERVAL_TICKS) {
             // Poll for a change of the local source address instead of using netlink events. An
@@ -63,6 +61,15 @@ impl Runner {
         }
         self.process_packet_counters();
         self.latest.set(self.build_status_report());
+    }
+
+    /// Follows the rules that the kernel has, because writing them is what takes the memory.
+    fn release_memory_after_new_rules(&mut self) {
+        let applied = self.kernel.status().applied.as_ref().map(|it| Arc::downgrade(&it.rules));
+        if let Some(rules) = applied.filter(|rules| !rules.ptr_eq(&self.settled_rules)) {
+            self.settled_rules = rules;
+            runtime::memory::release_free_memory();
+        }
     }
 
     pub(super) async fn update_warnings(&mut self) {
