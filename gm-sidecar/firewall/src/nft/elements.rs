@@ -96,6 +96,12 @@ impl SetElementBatch {
         self.diff(old, new, |it| (set_for_address(name, *it), vec![ElementField::Address(*it)]));
     }
 
+    /// Takes the changes to the sets for which `is_replaced` holds from `other` instead.
+    pub fn replace_sets(&mut self, other: Self, is_replaced: impl Fn(&str) -> bool) {
+        self.0.retain(|change| !is_replaced(&change.set));
+        self.0.extend(other.0.into_iter().filter(|change| is_replaced(&change.set)));
+    }
+
     pub fn is_empty(&self) -> bool {
         self.0.is_empty()
     }

@@ -147,6 +147,11 @@ impl Set {
         Self { size: Some(size), flags: Some("dynamic,timeout"), timeout: Some(timeout), ..self }
     }
 
+    /// Returns whether all its elements come from the member's batches, and none from rules.
+    pub fn is_filled_by_member(&self) -> bool {
+        self.flags.is_none() && self.elements.is_empty()
+    }
+
     pub(super) fn keyword(&self) -> &'static str {
         if self.is_map { "map" } else { "set" }
     }

@@ -73,7 +73,8 @@ pub(super) enum Action {
         table: Table,
         flush: Vec<String>,
     },
-    /// Replaces the chains and sets of `old`. The counters and the recorded drops stay.
+    /// Replaces the chains and sets of `old`. The counters, the recorded drops and all other sets
+    /// stay.
     Rebuild {
         old: Table,
         new: Table,
@@ -271,7 +272,7 @@ impl Installed {
                         (Action::Rewrite { table: build(), flush: Vec::new() }, elements)
                     }
                     _ if table == Firewall && !recreate => {
-                        (Action::Rebuild { old: old.rules.build(table), new: build() }, all())
+                        rebuild(old.rules.build(table), build(), elements, all)
                     }
                     _ => recreated(),
                 }
@@ -284,4 +285,22 @@ impl Installed {
         };
         Some(Change { table, action, elements, is_new: old.is_none() })
     }
+}
+
+/// Replaces a table's rules, but keeps the sets that the member has filled. They grow with the
+/// cluster, and would otherwise pass through `nft` for each change of an exception.
+///
+/// `elements` has what has changed since `old`, and `all` returns the contents of every set.
+fn rebuild(
+    mut old: Table,
+    new: Table,
+    mut elements: SetElementBatch,
+    all: impl FnOnce() -> SetElementBatch,
+) -> (Action, SetElementBatch) {
+    let filled = new.sets.iter().filter(|set| set.is_filled_by_member());
+    let (kept, added): (Vec<&Set>, Vec<&Set>) = filled.partition(|set| old.sets.contains(set));
+    old.sets.retain(|set| !kept.contains(&set));
+    let contents = if added.is_empty() { SetElementBatch::default() } else { all() };
+    elements.replace_sets(contents, |name| kept.iter().all(|set| set.name != name));
+    (Action::Rebuild { old, new }, elements)
 }

@@ -348,6 +348,21 @@ fn an_update_beyond_the_netlink_buffers_is_not_mistaken_for_damage() {
 
 #[test]
 #[ignore = "needs root"]
+fn the_firewall_keeps_its_roster_when_its_rules_change() {
+    in_new_netns(|| {
+        let pod = start_with_service();
+        let set = format!("set {} members_ipv4", TableId::Firewall.name("pod"));
+        let before = nft_list("--handle", &set);
+        assert!(before.contains(MEMBER), "{before}");
+        pod.kernel.update_rules(|it| it.firewall.ike_ports = vec![849]);
+        pod.flush();
+        assert!(list(TableId::Firewall).contains(&"849".to_owned()));
+        assert_eq!(nft_list("--handle", &set), before);
+    });
+}
+
+#[test]
+#[ignore = "needs root"]
 fn the_firewall_keeps_its_counters_when_its_rules_change() {
     in_new_netns(|| {
         let pod = start_with_service();

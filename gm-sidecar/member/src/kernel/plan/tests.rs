@@ -237,3 +237,25 @@ fn a_new_pod_opens_its_firewall_with_one_write_and_leaks_nothing_if_any_fails() 
         }
     }
 }
+
+#[test]
+fn new_rules_write_only_the_elements_that_the_firewall_lacks() {
+    let network = "10.1.0.0/16".parse().expect("a network");
+    let with_members = |networks: &[_], count: u8| {
+        let mut state = ruleset(protect(networks));
+        for host in 1..=count {
+            state.elements.peers.set([10, 3, 0, host].into(), Some(Peer::Member(Bidirectional)));
+        }
+        state
+    };
+    let desired = with_members(&[network, MEMBERS[0]], 100);
+    // Without a rule between members, the firewall has no roster yet.
+    for (before, written) in [(MEMBERS[0], 1), (network, 100)] {
+        let mut installed = Installed::default();
+        let before = with_members(&[before], 99);
+        assert!(Model::default().reconcile(&mut installed, &before, Fault::None));
+        let change = installed.change(Firewall, &desired, false).expect("a change");
+        assert!(matches!(change.action, Action::Rebuild { .. }));
+        assert_eq!(change.elements.count(), written);
+    }
+}
