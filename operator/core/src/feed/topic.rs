@@ -125,8 +125,8 @@ struct MemberPodEntry {
     /// Empty for a pod.
     networks: Vec<IpNet>,
     public_key: Option<PublicKey>,
-    /// The last key before the latest join. It outlasts a join without a key.
-    earlier_key: Option<PublicKey>,
+    /// Outlasts a join without a key.
+    last_key: Option<PublicKey>,
     /// Sequence number of the membership update that first announced the pod's addresses.
     addresses_since: u64,
     /// ID of the stream to this pod's sidecar or node agent, if connected.

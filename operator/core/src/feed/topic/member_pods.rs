@@ -167,10 +167,12 @@ impl MembershipTopic {
             entry.detach_stream(&self.publisher, &self.contacts);
             entry.contact = Some(Contact::new(now));
             (entry.stream, entry.agent_addresses) = (Some(id), join.addresses);
-            entry.earlier_key = entry.public_key.or(entry.earlier_key);
             entry.public_key = join.public_key;
-            if let Some(keys) = &mut self.keys {
-                keys.record_join(&pod.uid, entry);
+            if let Some(key) = join.public_key
+                && entry.last_key.replace(key).is_some_and(|last| last != key)
+                && let Some(keys) = &mut self.keys
+            {
+                keys.warn_of_replaced_key((&pod.uid, entry));
             }
             if !join.confirmed {
                 let due = now + ADDRESS_ACK_TIMEOUT;

@@ -37,11 +37,8 @@ impl Keys {
         self.refused.contains(uid)
     }
 
-    /// Warns if `entry` has another key than at its last join with one.
-    pub(super) fn record_join(&mut self, uid: &String, entry: &MemberPodEntry) {
-        if entry.public_key.zip(entry.earlier_key).is_some_and(|(new, old)| new != old) {
-            self.unreported.push((name_member((uid, entry)), KeyWarning::Replaced));
-        }
+    pub(super) fn warn_of_replaced_key(&mut self, member: Claim<'_>) {
+        self.unreported.push((name_member(member), KeyWarning::Replaced));
     }
 }
 
@@ -57,7 +54,7 @@ impl MembershipTopic {
 
     pub(super) fn add_keys(&mut self, items: &mut FeedState) {
         let Some(keys) = &mut self.keys else { return };
-        // This runs for each update, and sorting is several times faster than filling a map.
+        // This runs for each update, so it avoids a map with an allocation for each address.
         let mut claims = Vec::with_capacity(self.pods.len());
         for claim @ (_, entry) in &self.pods {
             let addresses = entry.addresses.iter().copied().map(IpNet::from);
