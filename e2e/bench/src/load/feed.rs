@@ -14,6 +14,7 @@ use std::time::{Duration, Instant};
 use anyhow::{Context, Result, ensure};
 use e2e::cluster::{Cluster, OPERATOR_NAMESPACE, find_pod_pid};
 use futures::{StreamExt, TryStreamExt, stream};
+use kube::Client;
 
 use super::process::ResourceUsage;
 use super::stats::{Latencies, format_millis};
@@ -26,6 +27,7 @@ const TIMEOUT: Duration = Duration::from_secs(600);
 const SETTLE_TIME: Duration = Duration::from_secs(10);
 const IDLE_TIME: Duration = Duration::from_secs(20);
 const NEW_SERVICES: u32 = 20;
+const REPLACED_OUTSIDERS: u32 = 5;
 const MIB: f64 = (1 << 20) as f64;
 
 /// The scale and duration of a feed load test.
@@ -144,6 +146,7 @@ impl Load<'_> {
         self.churn("a replaced pod under policies", false)?;
         self.print_memory("memory under policies")?;
         self.set_policies(false)?;
+        self.replace_outsiders()?;
 
         self.measure_cpu("a second with traffic counts", 60.0, |load| {
             (0..2).for_each(|_| load.agents.send_traffic(&load.population));
@@ -192,10 +195,40 @@ impl Load<'_> {
 
     /// Has every namespace accept connections only from the pods of all namespaces, or undoes that.
     fn set_policies(&self, are_present: bool) -> Result<()> {
+        self.change_namespaces(async |client, name| {
+            objects::set_policy(client, name, are_present).await
+        })
+    }
+
+    /// Replaces an ingress controller that every namespace exempts with `bypassPods`.
+    fn replace_outsiders(&mut self) -> Result<()> {
+        let replace = |load: &mut Self| {
+            let population = &mut load.population;
+            load.cluster.with_client(async |client| population.replace_outsider(client).await)
+        };
+        replace(self)?;
+        self.change_namespaces(async |client, name| objects::set_bypass(client, name, true).await)?;
+        let name = "a replaced outsider that bypassPods selects";
+        self.measure_cpu(name, REPLACED_OUTSIDERS.into(), |load| {
+            for _ in 0..REPLACED_OUTSIDERS {
+                replace(load)?;
+                std::thread::sleep(SETTLE_TIME);
+            }
+            Ok(())
+        })?;
+        self.change_namespaces(async |client, name| objects::set_bypass(client, name, false).await)
+    }
+
+    /// Applies `change` to each protected namespace, and lets it take effect.
+    fn change_namespaces(&self, change: impl AsyncFn(&Client, &str) -> Result<()>) -> Result<()> {
         let namespaces = self.population.namespaces().chain([real_pods::NAMESPACE.to_owned()]);
         self.cluster.with_client(async |client| {
-            let set = async |name: String| objects::set_policy(client, &name, are_present).await;
-            stream::iter(namespaces).map(set).buffered(PARALLEL_REQUESTS).try_collect::<()>().await
+            let change = async |name: String| change(client, &name).await;
+            stream::iter(namespaces)
+                .map(change)
+                .buffered(PARALLEL_REQUESTS)
+                .try_collect::<()>()
+                .await
         })?;
         std::thread::sleep(3 * SETTLE_TIME);
         Ok(())

@@ -16,6 +16,7 @@ use serde_json::{Value, json};
 
 use super::TIMEOUT;
 
+pub(super) const PLAIN_NAMESPACE: &str = "load-plain";
 const PODS_PER_NAMESPACE: usize = 50;
 const PODS_PER_SERVICE: usize = 3;
 const PODS_PER_NODE: usize = 100;
@@ -42,6 +43,7 @@ pub(super) struct SimulatedCluster {
     additions: usize,
     /// The addresses of replaced pods, oldest first.
     free_addresses: VecDeque<Ipv4Addr>,
+    outsider: Option<PodName>,
 }
 
 impl SimulatedCluster {
@@ -78,7 +80,7 @@ impl SimulatedCluster {
         self.additions += 1;
         let old = self.pods[self.additions * (PODS_PER_NAMESPACE + 1) % self.pods.len()].clone();
         let serial = MAX_PODS + self.additions;
-        let mut new = create_pod(client, old.index, serial, old.node).await?;
+        let mut new = create_pod(client, &old.name.namespace, old.index, serial, old.node).await?;
         if reuses_address {
             new.address = self.free_addresses.pop_front().context("no address has been freed")?;
         }
@@ -92,7 +94,7 @@ impl SimulatedCluster {
         old: &SimulatedPod,
         new: SimulatedPod,
     ) -> Result<()> {
-        let PodName { namespace, name, .. } = &old.name;
+        let namespace = &old.name.namespace;
         let path =
             format!("/endpoints/{}/addresses/0", old.index % PODS_PER_NAMESPACE % PODS_PER_SERVICE);
         let patch = Patch::Merge(json!([{ "op": "replace", "path": path, "value": new.address }]));
@@ -103,11 +105,21 @@ impl SimulatedCluster {
         )?;
         request.headers_mut().insert("content-type", "application/json-patch+json".parse()?);
         client.request_text(request).await?;
-        let at_once = DeleteParams::default().grace_period(0);
-        client.request_text(core_api(namespace, "pods").delete(name, &at_once)?).await?;
+        delete_pod(client, &old.name).await?;
         self.free_addresses.push_back(old.address);
         self.pods[old.index] = new;
         Ok(())
+    }
+
+    /// Starts a pod that [`set_bypass`] selects, and deletes the one before it.
+    pub(super) async fn replace_outsider(&mut self, client: &Client) -> Result<()> {
+        self.additions += 1;
+        let new = create_pod(client, PLAIN_NAMESPACE, 0, MAX_PODS + self.additions, 0).await?;
+        new.set_running(client).await?;
+        match self.outsider.replace(new.name) {
+            Some(old) => delete_pod(client, &old).await,
+            None => Ok(()),
+        }
     }
 
     pub(super) async fn add_service(&mut self, client: &Client) -> Result<()> {
@@ -131,6 +143,10 @@ fn workload(index: usize) -> String {
 
 fn core_api(namespace: &str, resource: &str) -> Request {
     Request::new(format!("/api/v1/namespaces/{namespace}/{resource}"))
+}
+
+fn group_member_api(namespace: &str) -> Request {
+    Request::new(format!("/apis/getvpn.dev/v1alpha1/namespaces/{namespace}/groupmembers"))
 }
 
 fn endpoint_slice_api(namespace: &str) -> Request {
@@ -196,7 +212,7 @@ pub(super) async fn create_namespace(
         return Ok(());
     }
     // Pods that come earlier would have to take part in a migration.
-    let members = Request::new(format!("/apis/getvpn.dev/v1alpha1/namespaces/{name}/groupmembers"));
+    let members = group_member_api(name);
     retry(|| async {
         let list: Value = client.request(members.list(&ListParams::default())?).await?;
         let migration = &list["items"][0]["status"]["migration"];
@@ -218,6 +234,20 @@ pub(super) async fn set_policy(client: &Client, namespace: &str, is_present: boo
     } else {
         client.request_text(api.delete("load", &DeleteParams::default())?).await?;
     }
+    Ok(())
+}
+
+/// Adds or removes an exception for the outsider.
+pub(super) async fn set_bypass(client: &Client, namespace: &str, is_present: bool) -> Result<()> {
+    let flow = json!({
+        "name": "ingress",
+        "namespaceSelector": { "matchLabels": { "kubernetes.io/metadata.name": PLAIN_NAMESPACE } },
+        "podSelector": { "matchLabels": { "app": workload(0) } },
+    });
+    let patch = Patch::Merge(json!({ "spec": { "bypassPods": is_present.then_some([flow]) } }));
+    let request =
+        group_member_api(namespace).patch("protected", &PatchParams::default(), &patch)?;
+    client.request_text(request).await?;
     Ok(())
 }
 
@@ -265,9 +295,11 @@ async fn fill_namespace(
     number: usize,
     nodes: &Range<usize>,
 ) -> Result<Vec<SimulatedPod>> {
+    let namespace = format!("load-{number}");
     let mut pods = Vec::new();
     for index in number * PODS_PER_NAMESPACE..(number + 1) * PODS_PER_NAMESPACE {
-        let pod = create_pod(client, index, index, nodes.start + index % nodes.len()).await?;
+        let pod =
+            create_pod(client, &namespace, index, index, nodes.start + index % nodes.len()).await?;
         pod.set_running(client).await?;
         pods.push(pod);
     }
@@ -280,11 +312,11 @@ async fn fill_namespace(
 /// Creates a pod whose name and address follow from `serial`.
 async fn create_pod(
     client: &Client,
+    namespace: &str,
     index: usize,
     serial: usize,
     node: usize,
 ) -> Result<SimulatedPod> {
-    let namespace = format!("load-{}", index / PODS_PER_NAMESPACE);
     let name = format!("pod-{serial}");
     let spec = json!({
         "nodeName": format!("load-{node}"),
@@ -298,10 +330,21 @@ async fn create_pod(
     let metadata =
         json!({ "name": name, "labels": { "app": workload }, "ownerReferences": [owner] });
     let object = json!({ "metadata": metadata, "spec": spec });
-    let object = create(client, core_api(&namespace, "pods"), object).await?;
+    let object = create(client, core_api(namespace, "pods"), object).await?;
     let uid = object["metadata"]["uid"].as_str().context("pod has no UID")?.to_owned();
     let address = Ipv4Addr::from_bits(FIRST_ADDRESS.to_bits() + u32::try_from(serial)?);
-    Ok(SimulatedPod { name: PodName { namespace, name, uid }, address, node, index })
+    Ok(SimulatedPod {
+        name: PodName { namespace: namespace.to_owned(), name, uid },
+        address,
+        node,
+        index,
+    })
+}
+
+async fn delete_pod(client: &Client, pod: &PodName) -> Result<()> {
+    let at_once = DeleteParams::default().grace_period(0);
+    client.request_text(core_api(&pod.namespace, "pods").delete(&pod.name, &at_once)?).await?;
+    Ok(())
 }
 
 async fn create_service(client: &Client, name: &str, pods: &[SimulatedPod]) -> Result<()> {

@@ -12,12 +12,12 @@ use netlink_sys::{Socket, protocols::NETLINK_NETFILTER};
 use runtime::lock;
 use testbed::namespace::run_in;
 
-use super::{SETTLE_TIME, TIMEOUT, objects};
+use super::objects::{self, PLAIN_NAMESPACE};
+use super::{SETTLE_TIME, TIMEOUT};
 use crate::load::pods::{PodKind, read_busy_milliseconds};
 use crate::load::process::{ResourceUsage, read_kernel_bytes, read_parent};
 
 pub(super) const NAMESPACE: &str = "load-members";
-const PLAIN_NAMESPACE: &str = "load-plain";
 /// Number of pods in each round of [`RealPods::compare_starts`].
 const STARTS: u32 = 20;
 /// More would delay the control plane's other work, which is subtracted as idle time.
