@@ -187,7 +187,7 @@ pub(crate) fn check_cross_namespace_ref<'a>(
     let own = namespace_or_default(&member.metadata);
     let Some(group) = group else {
         let message = format!(
-            "GetVpnGroup `{key}` does not exist or does not allow namespace `{own}`; ask its owner to add the namespace to `spec.allowedNamespaces`"
+            "GetVpnGroup `{key}` does not exist or does not allow namespace `{own}`; ask its owner to add the namespace to `spec.allowedNamespaces`, or to repeat `kubectl getvpn protect` if that has created the group"
         );
         return Err(member.reject("spec.groupRef.namespace", RejectionReason::NotAllowed, message));
     };

@@ -82,7 +82,9 @@ fn summarize(
             None if unready_nodes.has_pod(pod) => {
                 &format!("its node `{}` is not ready", node_name(pod))
             }
-            None if is_stuck_without_network(pod) => "it has no network yet",
+            None if is_stuck_without_network(pod) => {
+                "it has no network yet, and joins when it starts"
+            }
             None if is_leaving(pod) => "it is leaving the group",
             None if runs_member(pod) => {
                 has_members = true;
