@@ -92,6 +92,8 @@ fn each_situation_gets_its_verdict() {
 fn a_dead_path_is_reported_while_it_lasts() {
     let total = run_seeds(run_paths, 4);
     assert!(total.contains_key("a dead path is checked"));
+    // The only pod that uses the dead path is deleted, and keeps sending while it terminates.
+    run_paths(399_690_385_591, false).unwrap_or_else(|violation| panic!("{violation}"));
 }
 
 #[test]

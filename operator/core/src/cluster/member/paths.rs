@@ -40,9 +40,11 @@ impl AcceptedMember<'_> {
         let mut problems = Vec::new();
         let mut found = Findings::default();
         let mut own = Vec::new();
-        for pod in self.pods.iter().filter(|pod| pod.is_active()) {
+        // A terminating pod can work for hours. Its member's last report ends with it.
+        for pod in self.pods.iter().filter(|pod| !pod.is_finished) {
             let state = self.pod_state(pod);
-            found.is_incomplete |= state.is_none_or(|state| state.report.is_none());
+            found.is_incomplete |=
+                pod.is_active() && state.is_none_or(|state| state.report.is_none());
             own.extend(state);
         }
         let mut recorder = subject.recorder(&mut problems);
@@ -51,7 +53,7 @@ impl AcceptedMember<'_> {
             for (pod, report) in topic.list_path_reports(self.view.now.instant) {
                 let find_own = |address| own.iter().find(|own| own.addresses.contains(&address));
                 let is_own = own.iter().any(|own| own.uid == pod.uid);
-                for (address, _) in report.unanswered.iter().filter(|_| !pod.is_terminating) {
+                for (address, _) in &report.unanswered {
                     if is_own {
                         self.classify_lost_probes(topic, &pod, *address, &mut found);
                     } else if let Some(peer) = find_own(*address).filter(|own| responds(own)) {
@@ -68,7 +70,8 @@ impl AcceptedMember<'_> {
                 }
                 // The diagnosis of a namespace shows what its own members drop.
                 for flow in report.refused.iter().filter(|_| pod.namespace != self.namespace()) {
-                    refused.extend(flow.peer.and_then(find_own).map(|client| (client, pod, flow)));
+                    let client = flow.peer.and_then(find_own).filter(|own| !own.is_terminating);
+                    refused.extend(client.map(|client| (client, pod, flow)));
                 }
             }
         }
@@ -117,11 +120,12 @@ impl AcceptedMember<'_> {
         }
         let peer = topic.find_by_address(address, self.view.now.instant);
         found.is_incomplete |= peer.is_none();
-        let Some(peer) = peer.filter(|peer| !peer.is_terminating) else {
+        let Some(peer) = peer else {
             return;
         };
         match peer.report {
             _ if responds(&peer) => drop(found.lost.insert(self.describe_path(pod, &peer))),
+            _ if peer.is_terminating => {}
             None if !peer.is_silent() => found.is_incomplete = true,
             // An earlier release responds only during a migration.
             Some((report, _)) if report.paths.is_none() => {}
