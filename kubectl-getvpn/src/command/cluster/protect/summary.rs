@@ -82,9 +82,10 @@ fn summarize(
             None if unready_nodes.has_pod(pod) => {
                 &format!("its node `{}` is not ready", node_name(pod))
             }
-            None if is_stuck_without_network(pod) => {
+            None if is_stuck_without_network(pod) && runs_member(pod) => {
                 "it has no network yet, and joins when it starts"
             }
+            None if is_stuck_without_network(pod) => "it has no network yet",
             None if is_leaving(pod) => "it is leaving the group",
             None if runs_member(pod) => {
                 has_members = true;
@@ -144,7 +145,10 @@ mod tests {
             );
             let metadata = &mut pod["metadata"];
             metadata["name"] = json!(name);
-            match *name {
+            if name.starts_with("old-") {
+                metadata["creationTimestamp"] = json!("2020-01-01T00:00:00Z");
+            }
+            match name.trim_start_matches("old-") {
                 "member" => metadata["annotations"] = json!({ "getvpn.dev/node-member": "{}" }),
                 "opted-out" => metadata["labels"] = json!({ "getvpn.dev/inject": "disabled" }),
                 _ => metadata["labels"] = json!({ "getvpn.dev/role": "member" }),
@@ -173,6 +177,14 @@ mod tests {
             "the other pods",
         ] {
             assert!(succeeds && text.contains(part), "{text}");
+        }
+    }
+
+    #[test]
+    fn promises_that_a_pod_without_a_network_joins_only_if_it_has_a_member() {
+        for (pod, joins) in [("old-member", true), ("old-only-labelled", false)] {
+            let (text, _) = summary("Bidirectional", &[pod]);
+            assert!(text.contains("no network yet") && text.contains("joins") == joins, "{text}");
         }
     }
 
