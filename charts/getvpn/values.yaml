@@ -38,6 +38,24 @@ groupNamespaces: []
 # `kubectl getvpn install` sets `Pairs`.
 defaultKeying: Group
 
+# Namespaces that the operator encrypts by itself, also those that are created later. It needs `nodeAgent.enabled` and
+# `defaultKeying: Pairs`. No change of these values turns encryption off; see docs/how-to/encrypt-a-cluster.md.
+protect:
+  # Cover all namespaces, except `kube-system`, `kube-public`, `kube-node-lease` and the operator's.
+  all: false
+  # Cover only these namespaces, instead of `all`. A final `*` matches any rest, as in `team-*`.
+  namespaces: []
+  # Namespaces that are not covered, in the same form.
+  except: []
+  # The minimum for every GroupMember of the group `cluster`: `Deny` refuses connections from non-members. `Allow`
+  # lifts the minimum. If empty, the group keeps what it has.
+  outsiders: ""
+  # Likewise: `Deny` drops outgoing plaintext without an exception, and `AllowPublic` excepts public addresses.
+  outgoingPlaintext: ""
+  # Networks that never count as public, such as `[10.244.0.0/16]`. `AllowPublic` needs the pod networks here if the
+  # nodes have no `podCIDR`, or a public one. If empty, the group keeps what it has.
+  clusterNetworks: []
+
 # RBAC settings.
 rbac:
   # Create roles and bindings for the operator.

@@ -101,6 +101,14 @@ spec:
                 - Wait
                 - Cut
                 type: string
+              activePlaintext:
+                description: |-
+                  What a stricter `outgoingPlaintext` does about flows that it would drop. `Wait`: it takes
+                  effect once there has been none for five minutes. `Cut`: it takes effect regardless.
+                enum:
+                - Wait
+                - Cut
+                type: string
               bypass:
                 description: |-
                   Flows that this member leaves unencrypted even though the group's rules encrypt them. The
@@ -797,6 +805,19 @@ spec:
                 - KeepEncrypting
                 - Unprotect
                 type: string
+              outgoingPlaintext:
+                description: |-
+                  Where pods may open connections without encryption. `Allow`: to everything that is not a
+                  member. `Deny`: only under `failClosed.presets`, `bypass`, `bypassPods` or a rule with
+                  `action: Deny`; everything else is encrypted or dropped. `AllowPublic`: like `Deny`, but also
+                  to public addresses. Responses to allowed callers pass. The group needs a `between: Members`
+                  rule, and `migration` to rehearse a change. The condition PlaintextForbidden says when it is
+                  in effect. Not supported for gateways and VMs.
+                enum:
+                - Allow
+                - AllowPublic
+                - Deny
+                type: string
               outsiders:
                 default: Allow
                 description: |-
@@ -877,7 +898,8 @@ spec:
               rehearsal:
                 description: |-
                   If `Enabled`, a migration that has not begun to encrypt stays at `InboundOnly`, and the
-                  `Migrated` condition reports what encryption would break.
+                  `Migrated` condition reports what encryption would break. Likewise, a stricter
+                  `outgoingPlaintext` is only rehearsed.
                 enum:
                 - Disabled
                 - Enabled
@@ -971,6 +993,9 @@ spec:
             - fieldPath: .host
               message: may not be set with `podSelector` or `bypassPods`
               rule: "!has(self.host) || !(has(self.podSelector) || has(self.bypassPods))"
+            - fieldPath: .outgoingPlaintext
+              message: must be 'Allow' with `host`, or when `failureMode` is 'FailOpen'
+              rule: "!has(self.outgoingPlaintext) || self.outgoingPlaintext == 'Allow' || (!has(self.host) && self.failureMode == 'FailClosed')"
             - fieldPath: .host
               message: may not be added to or removed from an existing GroupMember; delete it first
               rule: has(self.host) == has(oldSelf.host)
@@ -985,7 +1010,8 @@ spec:
                   VersionCurrent. Present only while true: SidecarTooOld, MulticastUnavailable,
                   TrafficInClear, NoMatchingPods, Gateway, PluginPolicies, PlaintextSent, PlaintextDropped,
                   PlaintextAfterReboot, KernelFeatureMissing, Leaving, Degraded.
-                  Present only if the group sets `spec.migration`: Migrated, Paused.
+                  Present only if the group sets `spec.migration`: Migrated, Paused. Present only if outgoing
+                  plaintext is to be limited: PlaintextForbidden.
                 items:
                   properties:
                     lastTransitionTime:
@@ -1075,7 +1101,7 @@ spec:
                         reason:
                           description: |-
                             The reason why the flow is not encrypted. `Outsider`: the peer is not a member. `Refused`:
-                            the peer is not a member and `outsiders: Deny` blocks it. `Migrating`: the pod or its peer
+                            `outsiders: Deny` or `outgoingPlaintext` blocks the flow. `Migrating`: the pod or its peer
                             is still migrating to encryption. `NoRule`: the peer is a member, but no rule matches.
                             `Exception`: the flow is exempted by a preset (such as `ClusterDNS`), a bypass entry or a
                             `Deny` rule.
@@ -1343,6 +1369,23 @@ spec:
                 maximum: 9007199254740991
                 minimum: -1
                 type: integer
+              outgoingPlaintext:
+                description: |-
+                  The limit that the pods are told to enforce, once it has passed its rehearsal. Absent for
+                  `Allow`.
+                enum:
+                - Allow
+                - AllowPublic
+                - Deny
+                type: string
+              outsiders:
+                description: |-
+                  `Deny` while the members are told to refuse outsiders, by `spec.outsiders` or by the group's
+                  `minimum`. Absent for `Allow`.
+                enum:
+                - Allow
+                - Deny
+                type: string
               pods:
                 description: Selector, addresses and counts of the member pods.
                 properties:

@@ -171,6 +171,9 @@ pub struct SubscriptionSettings {
     pub is_migrating: bool,
     /// Whether the pod rejects connections from non-members.
     pub denies_outsiders: bool,
+    /// Present if the pod's outgoing plaintext is limited, or is about to be.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub plaintext_limit: Option<crate::plaintext::PlaintextLimit>,
     /// Present if the member is a gateway or VM.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub host: Option<crate::host::HostSettings>,

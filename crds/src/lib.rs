@@ -6,7 +6,7 @@
 //! | users | the operator | [`v1alpha1`] (the `getvpn.dev` custom resources) |
 //! | operator, administrators | key servers | [`policy`], [`admin`], [`key_server_config`] |
 //! | operator, administrators | members | [`member_config`], [`services`] |
-//! | members in pods | the operator | [`enrolment`], [`feed`], [`pod`] (file paths) |
+//! | members in pods | the operator | [`enrolment`], [`feed`], [`plaintext`], [`pod`] (file paths) |
 //! | webhook, node agents | webhook, node agents | [`node_member`] |
 //! | members | `kubectl getvpn`, administrators | [`member_report`] |
 //! | other members | the operator | [`host`], [`signer`] |
@@ -63,6 +63,7 @@ pub mod member_config;
 pub mod member_report;
 pub mod node_member;
 pub mod pair_keys;
+pub mod plaintext;
 pub mod pod;
 pub mod services;
 pub mod signer;

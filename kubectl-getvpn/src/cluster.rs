@@ -10,6 +10,7 @@ pub mod arguments;
 pub mod certificate;
 pub mod connection;
 pub mod connectivity;
+pub mod coverage;
 pub mod diagnosis;
 pub mod diagnosis_context;
 pub mod error;

@@ -3,11 +3,15 @@
 use std::net::SocketAddr;
 use std::path::PathBuf;
 
-use clap::{Parser, Subcommand, ValueEnum};
+use clap::{Args, Parser, Subcommand, ValueEnum};
+use crds::v1alpha1::{OutgoingPlaintext, Outsiders};
+use ipnet::IpNet;
 use operator_core::key_server::admission::KeyServerRestrictions;
 use operator_core::objects::trace_export::TraceCollector;
 use operator_core::pods::injection::TunDeviceSource;
+use operator_core::pods::namespace_protection::coverage::Coverage;
 use runtime::logging::LogArguments;
+use serde::de::{DeserializeOwned, IntoDeserializer, value};
 
 /// Kubernetes operator for GET VPN groups: manages key servers, policy and members.
 #[derive(Clone, Debug, Parser)]
@@ -36,6 +40,9 @@ pub struct Arguments {
     /// Whether the groups that `kubectl getvpn protect` or the namespace label creates get pair keys
     #[arg(long, env = "GETVPN_PAIR_KEYS", value_enum, default_value_t = FeatureToggle::Disabled)]
     pub pair_keys: FeatureToggle,
+    /// The namespaces that the operator protects by itself.
+    #[command(flatten)]
+    pub protect: ProtectArguments,
     /// Name of the operator's pod; identifies this replica in the Lease and in Events
     #[arg(long, env = "GETVPN_POD_NAME", default_value = "operator", value_name = "NAME")]
     pub pod_name: String,
@@ -158,7 +165,60 @@ pub struct Arguments {
     pub command: Option<Command>,
 }
 
+/// The chart's `protect` values.
+#[derive(Clone, Debug, Args)]
+pub struct ProtectArguments {
+    /// Namespace to label `getvpn.dev/injection=protect`; a final `*` matches any rest. Can be
+    /// repeated
+    #[arg(
+        id = "protect-namespace",
+        long,
+        env = "GETVPN_PROTECT_NAMESPACES",
+        value_delimiter = ',',
+        value_name = "PATTERN",
+        requires = "protect-binding"
+    )]
+    pub namespaces: Vec<String>,
+    /// Exception to `--protect-namespace`. Can be repeated
+    #[arg(
+        id = "protect-except",
+        long,
+        env = "GETVPN_PROTECT_EXCEPT",
+        value_delimiter = ',',
+        value_name = "PATTERN"
+    )]
+    pub except: Vec<String>,
+    /// ValidatingAdmissionPolicyBinding that refuses the pods of later namespaces until they have
+    /// that label. Nothing is labelled while it is missing
+    #[arg(id = "protect-binding", long, env = "GETVPN_PROTECT_BINDING", value_name = "NAME")]
+    pub binding: Option<String>,
+    /// Value for `minimum.outsiders` of the group `cluster`: `Allow` or `Deny`
+    #[arg(id = "protect-outsiders", long, env = "GETVPN_PROTECT_OUTSIDERS", value_parser = parse_variant::<Outsiders>, value_name = "VALUE")]
+    pub outsiders: Option<Outsiders>,
+    /// Value for its `minimum.outgoingPlaintext`: `Allow`, `AllowPublic` or `Deny`
+    #[arg(id = "protect-outgoing-plaintext", long, env = "GETVPN_PROTECT_OUTGOING_PLAINTEXT", value_parser = parse_variant::<OutgoingPlaintext>, value_name = "VALUE")]
+    pub outgoing_plaintext: Option<OutgoingPlaintext>,
+    /// Entry of its `clusterNetworks`. Can be repeated
+    #[arg(
+        id = "protect-cluster-network",
+        long,
+        env = "GETVPN_PROTECT_CLUSTER_NETWORKS",
+        value_delimiter = ',',
+        value_name = "CIDR"
+    )]
+    pub cluster_networks: Vec<IpNet>,
+}
+
 impl Arguments {
+    /// Returns the namespaces that the operator protects by itself.
+    pub fn coverage(&self) -> Coverage {
+        Coverage {
+            namespaces: self.protect.namespaces.clone(),
+            except: self.protect.except.clone(),
+            operator_namespace: self.namespace.clone(),
+        }
+    }
+
     /// Returns `Never` for a name that leads to Docker Hub's account `getvpn`, which is not ours.
     pub fn pull_policy(&self, image: &str) -> String {
         if image.starts_with("getvpn/") && !image.contains('@') {
@@ -226,6 +286,10 @@ pub enum RestrictGroupsMode {
 /// Returns the image reference for `name`, tagged with the operator's version.
 fn default_image(name: &str) -> String {
     format!("getvpn/{name}:{}", runtime::version::number())
+}
+
+fn parse_variant<T: DeserializeOwned>(text: &str) -> Result<T, value::Error> {
+    T::deserialize(text.into_deserializer())
 }
 
 fn parse_label(text: &str) -> Result<(String, String), &'static str> {

@@ -97,7 +97,6 @@ pub fn start_controllers(
     ));
     triggers.spawn(crate::links::poll_sites(context.clone(), serving.clone()));
     triggers.spawn(protection::protect_namespaces(context.clone()));
-    triggers.spawn(protection::report_webhook_cycles(context.clone()));
     triggers.spawn(label_policy::reconcile_strict_copy(context.clone()));
     triggers.spawn(network_policies::reconcile_companions(context.clone(), state.applier.clone()));
     if context.arguments.node_agents == FeatureToggle::Enabled {

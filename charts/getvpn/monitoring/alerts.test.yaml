@@ -523,6 +523,10 @@ tests:
         values: "1x10"
       - series: getvpn_operator_problems{workload_namespace="keys", severity="Error", reason="ProtectionLost"}
         values: "1x10"
+      - series: getvpn_operator_problems{workload_namespace="keys", severity="Warning", reason="NamespaceSkipped"}
+        values: "1x10"
+      - series: getvpn_operator_problems{workload_namespace="policy", severity="Warning", reason="StartCycle"}
+        values: "1x10"
     alert_rule_test:
       - eval_time: 10m
         alertname: GetVpnPathBlocked
@@ -548,6 +552,22 @@ tests:
               summary: A namespace has dropped out of a group in keys
               description: Its pods run unencrypted, and `unprotect` was not run. `kubectl getvpn diagnose -A` names it.
               runbook_url: RUNBOOKS/verdict.md
+      - eval_time: 10m
+        alertname: GetVpnNamespaceNotProtected
+        exp_alerts:
+          - exp_labels: { severity: warning, workload_namespace: keys }
+            exp_annotations:
+              summary: A namespace that the chart covers is not protected
+              description: Its pods run unencrypted or cannot start. `kubectl getvpn diagnose -A` names it.
+              runbook_url: RUNBOOKS/covered-namespaces.md
+      - eval_time: 10m
+        alertname: GetVpnStartCycle
+        exp_alerts:
+          - exp_labels: { severity: critical, workload_namespace: policy }
+            exp_annotations:
+              summary: getvpn and namespace policy need each other in order to start
+              description: Add policy to the chart value `protect.except`, and unprotect it.
+              runbook_url: RUNBOOKS/covered-namespaces.md
 
   - name: a lasting no or unknown alerts, but a migration or one killed pod does not
     interval: 1m

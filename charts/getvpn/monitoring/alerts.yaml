@@ -306,6 +306,24 @@ groups:
           summary: A namespace has dropped out of a group in {{ $labels.workload_namespace }}
           description: Its pods run unencrypted, and `unprotect` was not run. `kubectl getvpn diagnose -A` names it.
           runbook_url: RUNBOOKS/verdict.md
+      - alert: GetVpnNamespaceNotProtected
+        expr: max by (workload_namespace) (getvpn_operator_problems{reason=~"NamespaceSkipped|NamespaceWaiting|CoverageNotEnforced"}) > 0
+        for: 10m
+        labels:
+          severity: warning
+        annotations:
+          summary: A namespace that the chart covers is not protected
+          description: Its pods run unencrypted or cannot start. `kubectl getvpn diagnose -A` names it.
+          runbook_url: RUNBOOKS/covered-namespaces.md
+      - alert: GetVpnStartCycle
+        expr: max by (workload_namespace) (getvpn_operator_problems{reason="StartCycle"}) > 0
+        for: 1m
+        labels:
+          severity: critical
+        annotations:
+          summary: getvpn and namespace {{ $labels.workload_namespace }} need each other in order to start
+          description: Add {{ $labels.workload_namespace }} to the chart value `protect.except`, and unprotect it.
+          runbook_url: RUNBOOKS/covered-namespaces.md
       - alert: GetVpnVerdictNo
         expr: max by (workload_namespace) (getvpn_operator_encryption_verdict{verdict="no"}) == 1
         for: 15m

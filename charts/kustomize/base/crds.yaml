@@ -407,6 +407,21 @@ spec:
                 - fieldPath: .addresses
                   message: "`addresses` or `hostnames` must be set when `mode` is 'PreSharedKey', and `hostnames` may not be set otherwise"
                   rule: "self.mode == 'PreSharedKey' ? has(self.addresses) || has(self.hostnames) : !has(self.hostnames)"
+              clusterNetworks:
+                description: |-
+                  Networks that never count as public for `outgoingPlaintext: AllowPublic`. List the pod
+                  networks if the nodes have no `podCIDR` or a public one, and any ranges from which nodes and
+                  load balancers get public addresses. `site.networks` count too.
+                items:
+                  maxLength: 43
+                  minLength: 1
+                  type: string
+                  x-kubernetes-validations:
+                  - message: must be a CIDR without host bits, for example '10.0.0.0/8'
+                    rule: isCIDR(self) && cidr(self) in [cidr(self).masked()]
+                maxItems: 64
+                type: array
+                x-kubernetes-list-type: atomic
               description:
                 description: Free-form description of the group.
                 maxLength: 256
@@ -1129,6 +1144,26 @@ spec:
                     type: array
                     x-kubernetes-list-type: atomic
                 type: object
+              minimum:
+                description: |-
+                  The least that every GroupMember must enforce. It takes effect in each as if that had the
+                  same fields.
+                properties:
+                  outgoingPlaintext:
+                    description: "As in a GroupMember: `Allow`, `AllowPublic` or `Deny`. It applies only to pods."
+                    enum:
+                    - Allow
+                    - AllowPublic
+                    - Deny
+                    type: string
+                  outsiders:
+                    description: "As in a GroupMember: `Allow` or `Deny`."
+                    enum:
+                    - Allow
+                    - Deny
+                    type: string
+                type: object
+                x-kubernetes-map-type: atomic
               multicastDelivery:
                 default: Multicast
                 description: |-
@@ -2121,6 +2156,19 @@ spec:
                     format: date-time
                     type: string
                 type: object
+              knownPodFamilies:
+                description: |-
+                  The IP families whose pod networks are known. `outgoingPlaintext: AllowPublic` allows public
+                  addresses only in these.
+                items:
+                  description: A version of IP.
+                  enum:
+                  - IPv4
+                  - IPv6
+                  type: string
+                maxItems: 2
+                type: array
+                x-kubernetes-list-type: atomic
               lastHandledRekeyRequest:
                 description: |-
                   The last `getvpn.dev/rekey-requested-at` annotation value that the operator acted on. Long
@@ -2676,6 +2724,30 @@ spec:
                 - bits
                 - fingerprint
                 type: object
+              skippedNamespaces:
+                description: |-
+                  The namespaces that the chart's `protect` values cover, but that the operator leaves alone
+                  until they are excepted or labelled. The condition Degraded and `health` report them.
+                items:
+                  description: A namespace that the operator does not protect by itself.
+                  properties:
+                    name:
+                      description: The name of the namespace.
+                      maxLength: 63
+                      type: string
+                    reason:
+                      description: >-
+                        What the operator has found there, such as "serves the admission webhook
+                        `example`".
+                      maxLength: 512
+                      type: string
+                  required:
+                  - name
+                  - reason
+                  type: object
+                maxItems: 1000
+                type: array
+                x-kubernetes-list-type: atomic
             type: object
         required:
         - spec
@@ -2807,6 +2879,14 @@ spec:
                 description: |-
                   What `outsiders: Deny` does during a migration about outsiders that still connect. `Wait`: it
                   takes effect once none has for `migration.holdSeconds`. `Cut`: it takes effect regardless.
+                enum:
+                - Wait
+                - Cut
+                type: string
+              activePlaintext:
+                description: |-
+                  What a stricter `outgoingPlaintext` does about flows that it would drop. `Wait`: it takes
+                  effect once there has been none for five minutes. `Cut`: it takes effect regardless.
                 enum:
                 - Wait
                 - Cut
@@ -3507,6 +3587,19 @@ spec:
                 - KeepEncrypting
                 - Unprotect
                 type: string
+              outgoingPlaintext:
+                description: |-
+                  Where pods may open connections without encryption. `Allow`: to everything that is not a
+                  member. `Deny`: only under `failClosed.presets`, `bypass`, `bypassPods` or a rule with
+                  `action: Deny`; everything else is encrypted or dropped. `AllowPublic`: like `Deny`, but also
+                  to public addresses. Responses to allowed callers pass. The group needs a `between: Members`
+                  rule, and `migration` to rehearse a change. The condition PlaintextForbidden says when it is
+                  in effect. Not supported for gateways and VMs.
+                enum:
+                - Allow
+                - AllowPublic
+                - Deny
+                type: string
               outsiders:
                 default: Allow
                 description: |-
@@ -3587,7 +3680,8 @@ spec:
               rehearsal:
                 description: |-
                   If `Enabled`, a migration that has not begun to encrypt stays at `InboundOnly`, and the
-                  `Migrated` condition reports what encryption would break.
+                  `Migrated` condition reports what encryption would break. Likewise, a stricter
+                  `outgoingPlaintext` is only rehearsed.
                 enum:
                 - Disabled
                 - Enabled
@@ -3681,6 +3775,9 @@ spec:
             - fieldPath: .host
               message: may not be set with `podSelector` or `bypassPods`
               rule: "!has(self.host) || !(has(self.podSelector) || has(self.bypassPods))"
+            - fieldPath: .outgoingPlaintext
+              message: must be 'Allow' with `host`, or when `failureMode` is 'FailOpen'
+              rule: "!has(self.outgoingPlaintext) || self.outgoingPlaintext == 'Allow' || (!has(self.host) && self.failureMode == 'FailClosed')"
             - fieldPath: .host
               message: may not be added to or removed from an existing GroupMember; delete it first
               rule: has(self.host) == has(oldSelf.host)
@@ -3695,7 +3792,8 @@ spec:
                   VersionCurrent. Present only while true: SidecarTooOld, MulticastUnavailable,
                   TrafficInClear, NoMatchingPods, Gateway, PluginPolicies, PlaintextSent, PlaintextDropped,
                   PlaintextAfterReboot, KernelFeatureMissing, Leaving, Degraded.
-                  Present only if the group sets `spec.migration`: Migrated, Paused.
+                  Present only if the group sets `spec.migration`: Migrated, Paused. Present only if outgoing
+                  plaintext is to be limited: PlaintextForbidden.
                 items:
                   properties:
                     lastTransitionTime:
@@ -3785,7 +3883,7 @@ spec:
                         reason:
                           description: |-
                             The reason why the flow is not encrypted. `Outsider`: the peer is not a member. `Refused`:
-                            the peer is not a member and `outsiders: Deny` blocks it. `Migrating`: the pod or its peer
+                            `outsiders: Deny` or `outgoingPlaintext` blocks the flow. `Migrating`: the pod or its peer
                             is still migrating to encryption. `NoRule`: the peer is a member, but no rule matches.
                             `Exception`: the flow is exempted by a preset (such as `ClusterDNS`), a bypass entry or a
                             `Deny` rule.
@@ -4053,6 +4151,23 @@ spec:
                 maximum: 9007199254740991
                 minimum: -1
                 type: integer
+              outgoingPlaintext:
+                description: |-
+                  The limit that the pods are told to enforce, once it has passed its rehearsal. Absent for
+                  `Allow`.
+                enum:
+                - Allow
+                - AllowPublic
+                - Deny
+                type: string
+              outsiders:
+                description: |-
+                  `Deny` while the members are told to refuse outsiders, by `spec.outsiders` or by the group's
+                  `minimum`. Absent for `Allow`.
+                enum:
+                - Allow
+                - Deny
+                type: string
               pods:
                 description: Selector, addresses and counts of the member pods.
                 properties:

@@ -63,6 +63,9 @@ pub struct TrafficReport {
     /// The member's view of its encrypted paths. Absent if it probes only during a migration.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub paths: Option<Box<PathReport>>,
+    /// Absent if the member cannot limit its outgoing plaintext.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub plaintext: Option<crate::plaintext::PlaintextReport>,
 }
 
 impl TrafficReport {
@@ -80,6 +83,7 @@ impl TrafficReport {
             && gaps(self) == gaps(other)
             && self.denied_flows == other.denied_flows
             && self.plaintext_senders == other.plaintext_senders
+            && self.plaintext == other.plaintext
             && match (&self.paths, &other.paths) {
                 (Some(ours), Some(theirs)) => ours.has_same_findings(theirs),
                 (ours, theirs) => ours.is_some() == theirs.is_some(),
@@ -230,7 +234,7 @@ pub enum MigrationProblem {
 pub enum ExposureReason {
     /// The peer is not a member of the group.
     Outsider,
-    /// The pod rejected the connections because the peer is not a member of the group.
+    /// The pod refused the connections because they would not have been encrypted.
     Refused,
     /// The pod or its peer is still migrating to encryption.
     Migrating,

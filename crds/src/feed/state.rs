@@ -70,6 +70,10 @@ pub struct FeedState {
     /// these IPs pass without DNAT.
     #[serde(skip_serializing_if = "BTreeSet::is_empty")]
     pub passed: BTreeSet<IpAddr>,
+    /// The addresses of nodes, Services and load balancers that would otherwise count as public. See
+    /// [`PlaintextLimit`](crate::plaintext::PlaintextLimit).
+    #[serde(skip_serializing_if = "BTreeSet::is_empty")]
+    pub internal: BTreeSet<IpAddr>,
     /// The Service ports that members DNAT, indexed by an opaque key.
     #[serde(skip_serializing_if = "BTreeMap::is_empty")]
     pub ports: BTreeMap<String, PortMapping>,
@@ -325,6 +329,7 @@ impl FeedState {
         apply_set_diff(&mut self.reassigned, &remove.reassigned, &add.reassigned);
         apply_set_diff(&mut self.nodes, &remove.nodes, &add.nodes);
         apply_set_diff(&mut self.passed, &remove.passed, &add.passed);
+        apply_set_diff(&mut self.internal, &remove.internal, &add.internal);
         apply_set_diff(&mut self.service_networks, &remove.service_networks, &add.service_networks);
         if let Some(readers) = &add.peer_list_readers {
             let read: BTreeSet<_> = readers.values().flatten().collect();
@@ -360,6 +365,7 @@ impl FeedState {
             nodes: &self.nodes - &other.nodes,
             service_networks: &self.service_networks - &other.service_networks,
             passed: &self.passed - &other.passed,
+            internal: &self.internal - &other.internal,
             ..Self::default()
         }
     }

@@ -7,6 +7,7 @@ use serde::{Deserialize, Serialize};
 
 use super::condition::date_time_schema;
 pub use crate::feed::{ExposureReason, FlowDirection};
+pub use crate::plaintext::OutgoingPlaintext;
 
 /// The maximum length of [`ExposureStatus::flows`].
 pub const MAX_EXPOSED_FLOWS: usize = 128;
@@ -19,6 +20,33 @@ pub enum Outsiders {
     Allow,
     /// Pods reject connections from non-members.
     Deny,
+}
+
+/// Settings that apply to every GroupMember of a group, unless its own are stricter.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize, KubeSchema)]
+#[serde(rename_all = "camelCase")]
+#[non_exhaustive]
+pub struct Minimum {
+    /// As in a GroupMember: `Allow` or `Deny`.
+    #[serde(default, skip_serializing_if = "crate::is_default")]
+    pub outsiders: Outsiders,
+    /// As in a GroupMember: `Allow`, `AllowPublic` or `Deny`. It applies only to pods.
+    #[serde(default, skip_serializing_if = "crate::is_default")]
+    pub outgoing_plaintext: OutgoingPlaintext,
+}
+
+/// A version of IP.
+#[derive(
+    Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize, JsonSchema,
+)]
+#[non_exhaustive]
+pub enum IpFamily {
+    /// IP version 4.
+    #[serde(rename = "IPv4")]
+    V4,
+    /// IP version 6.
+    #[serde(rename = "IPv6")]
+    V6,
 }
 
 /// A report of the last hour's unencrypted traffic. Covers only member pods that are running.
@@ -71,7 +99,7 @@ pub struct ExposedFlow {
     #[schemars(range(min = 0, max = 65535))]
     pub port: i32,
     /// The reason why the flow is not encrypted. `Outsider`: the peer is not a member. `Refused`:
-    /// the peer is not a member and `outsiders: Deny` blocks it. `Migrating`: the pod or its peer
+    /// `outsiders: Deny` or `outgoingPlaintext` blocks the flow. `Migrating`: the pod or its peer
     /// is still migrating to encryption. `NoRule`: the peer is a member, but no rule matches.
     /// `Exception`: the flow is exempted by a preset (such as `ClusterDNS`), a bypass entry or a
     /// `Deny` rule.

@@ -15,9 +15,10 @@ use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 
 use super::common_fields::{
-    GroupRef, IMMUTABLE_RULE, default_i32, default_i64, default_is_empty_object,
+    Cidr, GroupRef, IMMUTABLE_RULE, default_i32, default_i64, default_is_empty_object,
     forbid_cross_namespace_group_ref,
 };
+use super::exposure::Minimum;
 use super::link::{Link, Site};
 use super::migration::Migration;
 
@@ -189,6 +190,18 @@ pub struct GetVpnGroupSpec {
     /// Whether a namespace that has encrypted may make the others exchange plaintext with it again.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub opt_out: Option<OptOut>,
+    /// The least that every GroupMember must enforce. It takes effect in each as if that had the
+    /// same fields.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    #[x_kube(merge_strategy = MapMerge::Atomic)]
+    pub minimum: Option<Minimum>,
+    /// Networks that never count as public for `outgoingPlaintext: AllowPublic`. List the pod
+    /// networks if the nodes have no `podCIDR` or a public one, and any ranges from which nodes and
+    /// load balancers get public addresses. `site.networks` count too.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    #[schemars(length(max = 64))]
+    #[x_kube(merge_strategy = ListMerge::Atomic)]
+    pub cluster_networks: Vec<Cidr>,
     /// Namespaces that may begin to encrypt although a policy of the network plugin may select
     /// their pods. Such a policy no longer applies to encrypted traffic.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
@@ -283,8 +296,8 @@ constructors! {
     GetVpnGroupSpec(group_id: i32) {
         description, direction, migration, multicast_delivery, key_servers, key_servers_from,
         external_key_servers, authentication, identity, authorization, allowed_namespaces, opt_out,
-        ignore_plugin_policies_in, ignore_plugin_policies, flow_announcements, ip_blocks, site,
-        links, registration, traffic, rekey,
+        minimum, cluster_networks, ignore_plugin_policies_in, ignore_plugin_policies,
+        flow_announcements, ip_blocks, site, links, registration, traffic, rekey,
     }
     KeyServersFrom(group_ref: GroupRef) {}
 }

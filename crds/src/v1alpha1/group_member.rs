@@ -16,7 +16,7 @@ use super::condition::{
     conditions_schema, date_time_schema, default_observed_generation, observed_generation_schema,
 };
 use super::edges::TrafficStatus;
-use super::exposure::{ExposureStatus, Outsiders};
+use super::exposure::{ExposureStatus, OutgoingPlaintext, Outsiders};
 use super::host::{Host, HostStatus};
 use super::leaving::{LeavingPhase, OnDeletion};
 use super::link::BlockedFlows;
@@ -66,6 +66,8 @@ pub use crate::member_config::{FailureMode, LocalBypass, MemberDirection, NatTra
     validation = allow_field_only_if("failClosed", "failureMode", "FailClosed"),
     validation = Rule::new("!has(self.host) || !(has(self.podSelector) || has(self.bypassPods))")
         .message("may not be set with `podSelector` or `bypassPods`").field_path(".host"),
+    validation = Rule::new("!has(self.outgoingPlaintext) || self.outgoingPlaintext == 'Allow' || (!has(self.host) && self.failureMode == 'FailClosed')")
+        .message("must be 'Allow' with `host`, or when `failureMode` is 'FailOpen'").field_path(".outgoingPlaintext"),
     validation = Rule::new("has(self.host) == has(oldSelf.host)")
         .message("may not be added to or removed from an existing GroupMember; delete it first").field_path(".host"),
 )]
@@ -132,7 +134,8 @@ pub struct GroupMemberSpec {
     #[serde(default)]
     pub direction: MemberDirection,
     /// If `Enabled`, a migration that has not begun to encrypt stays at `InboundOnly`, and the
-    /// `Migrated` condition reports what encryption would break.
+    /// `Migrated` condition reports what encryption would break. Likewise, a stricter
+    /// `outgoingPlaintext` is only rehearsed.
     #[serde(default, skip_serializing_if = "crate::is_default")]
     pub rehearsal: Rehearsal,
     /// Whether pods accept inbound connections from non-members. `Allow`: pods accept them
@@ -145,6 +148,18 @@ pub struct GroupMemberSpec {
     /// takes effect once none has for `migration.holdSeconds`. `Cut`: it takes effect regardless.
     #[serde(default, skip_serializing_if = "crate::is_default")]
     pub active_outsiders: BlockedFlows,
+    /// Where pods may open connections without encryption. `Allow`: to everything that is not a
+    /// member. `Deny`: only under `failClosed.presets`, `bypass`, `bypassPods` or a rule with
+    /// `action: Deny`; everything else is encrypted or dropped. `AllowPublic`: like `Deny`, but also
+    /// to public addresses. Responses to allowed callers pass. The group needs a `between: Members`
+    /// rule, and `migration` to rehearse a change. The condition PlaintextForbidden says when it is
+    /// in effect. Not supported for gateways and VMs.
+    #[serde(default, skip_serializing_if = "crate::is_default")]
+    pub outgoing_plaintext: OutgoingPlaintext,
+    /// What a stricter `outgoingPlaintext` does about flows that it would drop. `Wait`: it takes
+    /// effect once there has been none for five minutes. `Cut`: it takes effect regardless.
+    #[serde(default, skip_serializing_if = "crate::is_default")]
+    pub active_plaintext: BlockedFlows,
     /// Whether registration switches to UDP port 4500 for NAT traversal. `Auto`: switch if a NAT is
     /// detected or the member connects through the key servers' Service. `Required`: always switch.
     /// `Disabled`: never switch. A change takes effect at the next registration.
@@ -434,7 +449,8 @@ pub struct GroupMemberStatus {
     /// VersionCurrent. Present only while true: SidecarTooOld, MulticastUnavailable,
     /// TrafficInClear, NoMatchingPods, Gateway, PluginPolicies, PlaintextSent, PlaintextDropped,
     /// PlaintextAfterReboot, KernelFeatureMissing, Leaving, Degraded.
-    /// Present only if the group sets `spec.migration`: Migrated, Paused.
+    /// Present only if the group sets `spec.migration`: Migrated, Paused. Present only if outgoing
+    /// plaintext is to be limited: PlaintextForbidden.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     #[schemars(schema_with = "conditions_schema")]
     pub conditions: Vec<Condition>,
@@ -464,6 +480,14 @@ pub struct GroupMemberStatus {
     /// to `Ignore`, they continue until the group's new `flowAnnouncements` are in effect.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub network_policies: Option<NetworkPolicyMode>,
+    /// `Deny` while the members are told to refuse outsiders, by `spec.outsiders` or by the group's
+    /// `minimum`. Absent for `Allow`.
+    #[serde(default, skip_serializing_if = "crate::is_default")]
+    pub outsiders: Outsiders,
+    /// The limit that the pods are told to enforce, once it has passed its rehearsal. Absent for
+    /// `Allow`.
+    #[serde(default, skip_serializing_if = "crate::is_default")]
+    pub outgoing_plaintext: OutgoingPlaintext,
     /// Report of the pods' unencrypted traffic. Present only if the group has a `between: Members`
     /// rule. Run `kubectl getvpn exposure` to see names instead of addresses.
     #[serde(default, skip_serializing_if = "Option::is_none")]
@@ -530,7 +554,8 @@ constructors! {
     GroupMemberSpec(group_ref: GroupRef) {
         pod_selector, host, interfaces: default_interfaces(), local_interface, bypass, bypass_pods,
         failure_mode, fail_closed, key_server_order, direction, rehearsal, outsiders,
-        active_outsiders, nat_traversal, network_policies, placement, on_deletion, sidecar,
+        active_outsiders, outgoing_plaintext, active_plaintext, nat_traversal, network_policies,
+        placement, on_deletion, sidecar,
     }
     Flow(name: impl Into<String>) {
         action, protocol, protocol_number, source, destination, source_ports, destination_ports,

@@ -61,6 +61,10 @@ impl Schedule {
     pub(crate) fn new(cx: &mut Context) -> Self {
         let mut faults: Vec<_> = FAULTS.into_iter().filter(|_| cx.chance(0.4)).collect();
         faults.extend([FAULTS[0]; 2]);
+        if cx.limit.is_some() {
+            let fault: Fault = ("peers are replaced unnoticed", World::replace_peers_unnoticed);
+            faults.extend([fault; 3]);
+        }
         let mut max_interval_seconds = 10.0 + 50.0 * cx.rng.f64();
         if let Some(bug) = cx.bug {
             faults = FAULTS.into_iter().filter(|(name, _)| bug.faults().contains(name)).collect();
@@ -202,7 +206,7 @@ impl World {
         self.restart_member(pod, at);
     }
 
-    fn restart_member(&mut self, index: usize, at: Instant) {
+    pub(crate) fn restart_member(&mut self, index: usize, at: Instant) {
         let pod = &mut self.pods[index];
         let Some(paused_until) = pod.member.as_ref().map(|member| member.paused_until) else {
             return;

@@ -21,6 +21,9 @@ const PROPAGATION_SECONDS: u64 = 8;
 pub enum Invariant {
     /// No plaintext passes between namespaces whose GroupMembers are `Migrated`.
     MigratedMeansNoPlaintext,
+    /// A pod whose GroupMember is `PlaintextForbidden` opens no plaintext flow, and sends another
+    /// such pod no plaintext at all.
+    ForbiddenMeansNoPlaintext,
     /// A connection that was encrypted sends no plaintext until a migration step releases it.
     EncryptedFlowsStayEncrypted,
     /// The roster encrypts every packet that the firewall would drop.

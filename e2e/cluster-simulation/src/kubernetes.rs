@@ -152,7 +152,7 @@ impl World {
             self.pods.iter().all(|pod| !pod.has_network() || pod.address != *address)
         };
         let free: Vec<_> = (1..=ADDRESSES_PER_NODE)
-            .map(|host| IpAddr::from([10, 1, node as u8, host]))
+            .map(|host| IpAddr::from([cx.pod_prefix[0], cx.pod_prefix[1], node as u8, host]))
             .filter(is_free)
             .collect();
         let pod = &mut self.pods[index];

@@ -24,6 +24,7 @@ mod pod;
 mod policies;
 mod settings;
 mod stream;
+mod strict;
 mod traffic;
 mod user;
 mod webhook;
@@ -32,6 +33,7 @@ use std::collections::BTreeMap;
 use std::fmt;
 use std::time::{Duration, Instant};
 
+use crds::v1alpha1::OutgoingPlaintext;
 use fastrand::Rng;
 use operator_core::cluster::{Now, Object};
 
@@ -83,6 +85,10 @@ struct Context {
     is_group_in_git: bool,
     /// Whether a NetworkPolicy has taken effect, so that it must apply from now on.
     must_filter: bool,
+    /// The group's limit on outgoing plaintext, if the run is about that.
+    limit: Option<OutgoingPlaintext>,
+    /// The first half of each pod's address.
+    pod_prefix: [u8; 2],
     /// After a key reset, members that register get keys that they may use only from this time.
     keys_activate_at: Instant,
     next_id: u64,
@@ -123,24 +129,21 @@ pub fn run_with_bug(
 ) -> Result<Coverage, Violation> {
     let mut world = World::new(seed, is_traced);
     world.cx.bug = bug;
-    let mut faults = faults::Schedule::new(&mut world.cx);
-    while world.cx.elapsed() < FAULTS_END {
-        faults.inject(&mut world);
-        world.choose_commands();
-        world.tick(TICK)?;
-    }
-    let recovered_by = FAULTS_END + RECOVERY_LIMIT;
-    while let Some(problem) = world.find_divergence() {
-        if world.cx.elapsed() > recovered_by {
-            world.cx.fail(Invariant::Converges, problem);
-        }
-        (0..8).try_for_each(|_| world.tick(TICK))?;
-    }
-    if world.cx.chance(0.3) {
-        world.cx.record("former members expire", "");
-        (0..IDLE_TIME.as_secs()).try_for_each(|_| world.tick(Duration::from_secs(1)))?;
-    }
-    Ok(world.cx.coverage)
+    world.run_faults()
+}
+
+/// Like [`run`], but no plaintext has an excuse. With `has_field`, the group forbids outgoing
+/// plaintext. Odd seeds except public addresses, and give the pods such addresses.
+pub fn run_strict(seed: u64, has_field: bool, is_traced: bool) -> Result<Coverage, Violation> {
+    let is_public = seed % 2 == 1;
+    let limit = match has_field {
+        false => OutgoingPlaintext::Allow,
+        true if is_public => OutgoingPlaintext::AllowPublic,
+        true => OutgoingPlaintext::Deny,
+    };
+    let mut world = World::new(seed, is_traced);
+    world.forbid_plaintext(limit, is_public);
+    world.run_faults()
 }
 
 /// Like [`run`], but with one situation at a time, after which the report's verdict is known.
@@ -191,6 +194,28 @@ impl World {
         }
     }
 
+    fn run_faults(mut self) -> Result<Coverage, Violation> {
+        let mut faults = faults::Schedule::new(&mut self.cx);
+        while self.cx.elapsed() < FAULTS_END {
+            faults.inject(&mut self);
+            self.choose_commands();
+            self.tick(TICK)?;
+        }
+        let recovered_by = FAULTS_END + RECOVERY_LIMIT;
+        while let Some(problem) = self.find_divergence().or_else(|| self.find_unlimited_namespace())
+        {
+            if self.cx.elapsed() > recovered_by {
+                self.cx.fail(Invariant::Converges, problem);
+            }
+            (0..8).try_for_each(|_| self.tick(TICK))?;
+        }
+        if self.cx.chance(0.3) {
+            self.cx.record("former members expire", "");
+            (0..IDLE_TIME.as_secs()).try_for_each(|_| self.tick(Duration::from_secs(1)))?;
+        }
+        Ok(self.cx.coverage)
+    }
+
     fn tick(&mut self, duration: Duration) -> Result<(), Violation> {
         self.cx.now += duration;
         if self.cx.is_api_up() {
@@ -227,6 +252,8 @@ impl Context {
             has_pair_keys: rng.bool(),
             is_group_in_git: seed.is_multiple_of(5),
             must_filter: false,
+            limit: None,
+            pod_prefix: [10, 1],
             rng,
             api: Api::new(now),
             key_servers: KeyServers::default(),
@@ -270,8 +297,17 @@ impl Context {
     }
 
     fn record(&mut self, event: &'static str, detail: impl fmt::Display) {
-        *self.coverage.entry(event).or_default() += 1;
+        self.count(event);
         self.trace(format_args!("{event} {detail}"));
+    }
+
+    fn count(&mut self, event: &'static str) {
+        *self.coverage.entry(event).or_default() += 1;
+    }
+
+    fn pod_network(&self) -> String {
+        let [first, second] = self.pod_prefix;
+        format!("{first}.{second}.0.0/16")
     }
 
     fn trace(&self, event: impl fmt::Display) {

@@ -5,7 +5,7 @@ use std::time::{Duration, Instant};
 
 use clap::Parser;
 use cluster_simulation::{
-    Coverage, InjectedBug, run_audit, run_links, run_paths, run_policies, run_settings,
+    Coverage, InjectedBug, run_audit, run_links, run_paths, run_policies, run_settings, run_strict,
     run_with_bug,
 };
 
@@ -39,6 +39,10 @@ struct Arguments {
     /// Enforce NetworkPolicies with selectors, and edit them
     #[arg(long, conflicts_with_all = ["audit", "links", "settings", "paths"])]
     policies: bool,
+    /// Forbid outgoing plaintext, and accept no excuse for it. With `false`, only the check applies
+    #[arg(long, value_name = "HAS_FIELD", num_args = 0..=1, default_missing_value = "true")]
+    #[arg(conflicts_with_all = ["audit", "links", "settings", "paths", "policies", "bug"])]
+    strict: Option<bool>,
     /// Inject a bug, to see whether the simulation finds it
     #[arg(long, conflicts_with_all = ["audit", "links", "settings", "paths", "policies"])]
     bug: Option<InjectedBug>,
@@ -62,6 +66,10 @@ fn main() -> ExitCode {
         Arguments { settings: true, .. } => (&run_settings, " --settings".to_owned()),
         Arguments { paths: true, .. } => (&run_paths, " --paths".to_owned()),
         Arguments { policies: true, .. } => (&run_policies, " --policies".to_owned()),
+        Arguments { strict: Some(has_field), .. } => (
+            &move |seed, is_traced| run_strict(seed, has_field, is_traced),
+            format!(" --strict={has_field}"),
+        ),
         Arguments { bug, .. } => (
             &move |seed, is_traced| run_with_bug(seed, bug, is_traced),
             bug.map_or_else(String::new, |bug| format!(" --bug {bug:?}")),

@@ -8,8 +8,9 @@ use std::time::Instant;
 use crds::feed::{FeedState, MigrationStep, SubscriptionSettings};
 use crds::node_member::PodName;
 use crds::pair_keys::PublicKey;
+use crds::plaintext::OutgoingPlaintext;
 use gm_feed::{Action, Flush, MemberFeed, Observation, PodInfo, TrafficMeter};
-use gm_firewall::roster_sets::select_exposed;
+use gm_firewall::roster_sets::observe_plaintext;
 use operator_core::cluster::configuration::{Caller, build_for_host, build_for_pod};
 use operator_core::cluster::{Index, Reads};
 use operator_core::resources::host;
@@ -152,6 +153,11 @@ impl Pod {
         self.saved_settings.as_ref().is_some_and(|settings| settings.denies_outsiders)
     }
 
+    /// Returns the limit that the pod's kernel has, or had last.
+    pub(crate) fn outgoing_plaintext(&self) -> OutgoingPlaintext {
+        self.kernel.ruleset().map(|ruleset| ruleset.rules.outgoing_plaintext()).unwrap_or_default()
+    }
+
     pub(crate) fn public_key(&self) -> PublicKey {
         let mut key = [2; 33];
         key[1..=self.name.uid.len()].copy_from_slice(self.name.uid.as_bytes());
@@ -286,15 +292,11 @@ impl Member {
         now: Instant,
     ) {
         let counters = kernel.read_counters(now);
-        let (flows, seconds_since_overflow) = select_exposed(&counters);
-        let rules = kernel.ruleset().map(|ruleset| &ruleset.rules);
-        let observation = Observation {
-            is_ready: is_ready || self.bug.hides_unreadiness(),
-            flows,
-            seconds_since_overflow,
-            denies_outsiders: rules.is_some_and(|rules| rules.pod.denies_outsiders),
-            ..Observation::default()
+        let mut observation = match kernel.ruleset() {
+            Some(ruleset) => observe_plaintext(&ruleset.rules, &counters),
+            None => Observation::default(),
         };
+        observation.is_ready = is_ready || self.bug.hides_unreadiness();
         let heard = std::mem::take(&mut self.heard);
         self.feed.observe_paths(&counters, |peer| heard.contains(&peer), is_ready, now);
         self.feed.update_report(observation, force, now);

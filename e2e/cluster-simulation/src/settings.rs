@@ -15,7 +15,7 @@ use crate::kernel::Filters;
 use crate::manifests::{GROUP, GROUP_MEMBER, PORT, SYSTEM, parse};
 use crate::user::State;
 use crate::{Invariant, TICK, Violation, World};
-use Effect::{Nothing, Plaintext, RefusesOutsiders};
+use Effect::{CallsNoOutsiders, Nothing, Plaintext, RefusesOutsiders};
 use Resource::{GetVpnGroup, GroupMember, SecurityAssociation};
 
 /// The index of the namespace whose GroupMember changes.
@@ -28,12 +28,14 @@ enum Effect {
     Nothing,
     Plaintext,
     RefusesOutsiders,
+    CallsNoOutsiders,
 }
 
 /// Each row has a merge patch of a spec.
 #[rustfmt::skip]
 const ROWS: &[(Resource, &str, Effect)] = &[
     (GetVpnGroup, r#"{ "allowedNamespaces": { "from": "Selector", "names": ["bank", "shop"] } }"#, Nothing),
+    (GetVpnGroup, r#"{ "clusterNetworks": ["10.1.0.0/16"] }"#, Nothing),
     (GetVpnGroup, r#"{ "direction": "ReceiveOnly" }"#, Plaintext),
     (GetVpnGroup, r#"{ "flowAnnouncements": { "allowedProtocols": ["ICMP"] } }"#, Nothing),
     (GetVpnGroup, r#"{ "ignorePluginPolicies": ["bank/ciliumnetworkpolicies.cilium.io/web"] }"#, Nothing),
@@ -41,6 +43,8 @@ const ROWS: &[(Resource, &str, Effect)] = &[
     (GetVpnGroup, r#"{ "ipBlocks": "ExceptPods" }"#, Nothing),
     (GetVpnGroup, r#"{ "migration": null }"#, Nothing),
     (GetVpnGroup, r#"{ "migration": { "mode": "Paused", "onFailure": "Hold", "openConnections": "Reset" } }"#, Nothing),
+    // The outsider keeps connecting and being called, so both wait.
+    (GetVpnGroup, r#"{ "minimum": { "outsiders": "Deny", "outgoingPlaintext": "Deny" } }"#, Nothing),
     (GetVpnGroup, r#"{ "multicastDelivery": "HeadEndReplication" }"#, Nothing),
     (GetVpnGroup, r#"{ "optOut": { "mode": "Deny" } }"#, Nothing),
     (GetVpnGroup, r#"{ "traffic": { "lifetimeSeconds": 600 } }"#, Nothing),
@@ -49,6 +53,7 @@ const ROWS: &[(Resource, &str, Effect)] = &[
     (SecurityAssociation, r#"{ "transform": { "encapsulation": "ESP" } }"#, Nothing),
     (GroupMember, r#"{ "activeOutsiders": "Cut", "outsiders": "Deny" }"#, RefusesOutsiders),
     (GroupMember, r#"{ "activeOutsiders": "Cut" }"#, Nothing),
+    (GroupMember, r#"{ "activePlaintext": "Cut", "outgoingPlaintext": "Deny" }"#, CallsNoOutsiders),
     (GroupMember, r#"{ "bypass": [{ "name": "metrics", "protocol": "TCP", "destinationPorts": ["9090"] }] }"#, Nothing),
     (GroupMember, r#"{ "bypassPods": [{ "name": "ingress", "podSelector": { "matchLabels": { "app": "ingress" } } }] }"#, Nothing),
     (GroupMember, r#"{ "direction": "Bidirectional" }"#, Nothing),
@@ -59,6 +64,8 @@ const ROWS: &[(Resource, &str, Effect)] = &[
     (GroupMember, r#"{ "natTraversal": "Required" }"#, Nothing),
     (GroupMember, r#"{ "networkPolicies": "Enforce" }"#, Nothing),
     (GroupMember, r#"{ "onDeletion": "Unprotect" }"#, Nothing),
+    // The pods keep calling the outsider, so this waits.
+    (GroupMember, r#"{ "outgoingPlaintext": "AllowPublic" }"#, Nothing),
     // The outsider keeps connecting, so this waits.
     (GroupMember, r#"{ "outsiders": "Deny" }"#, Nothing),
     (GroupMember, r#"{ "podSelector": { "matchLabels": { "app": "web" } } }"#, Nothing),
@@ -161,6 +168,7 @@ impl World {
     fn has_taken(&self, effect: Effect) -> bool {
         match effect {
             Nothing => true,
+            CallsNoOutsiders => self.has_limit_in_effect(CHANGED),
             Plaintext => self.migrated_step(CHANGED).is_some_and(|step| step < Bidirectional),
             RefusesOutsiders => {
                 self.migrated_step(CHANGED) == Some(Strict)
@@ -172,7 +180,10 @@ impl World {
     fn is_as_before(&self) -> bool {
         let is_plain = |pod: &usize| {
             let pod = &self.pods[*pod];
-            !pod.denies_outsiders() && pod.filters == Filters::default()
+            let mut settings = pod.saved_settings.iter();
+            !pod.denies_outsiders()
+                && settings.all(|settings| settings.plaintext_limit.is_none())
+                && pod.filters == Filters::default()
         };
         self.has_settled_leader()
             && (1..self.namespaces.len())
@@ -208,12 +219,14 @@ impl World {
 
     /// Checks the first packet of a new flow.
     fn probe(&mut self, client: usize, server: usize, effect: Effect) {
-        if self.pods[server].kind == Kind::Outsider {
-            return;
-        }
+        let is_to_outsider = self.pods[server].kind == Kind::Outsider;
+        let may_drop = effect == CallsNoOutsiders && self.pods[client].namespace == CHANGED;
         let is_from_outsider = self.pods[client].kind == Kind::Outsider;
         let may_refuse = effect == RefusesOutsiders && self.pods[server].namespace == CHANGED;
         let problem = match self.try_connection(client, server, PORT) {
+            (_, is_accepted) if is_to_outsider => {
+                (!is_accepted && !may_drop).then_some("is dropped")
+            }
             (_, is_accepted) if is_from_outsider => {
                 (!is_accepted && !may_refuse).then_some("is refused")
             }

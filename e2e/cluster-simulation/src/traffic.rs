@@ -31,6 +31,7 @@ impl World {
                 peer.into_iter().for_each(|peer| self.connect(index, *peer));
                 let service = self.cx.rng.usize(..self.namespaces.len());
                 self.call_service(index, service);
+                self.check_public_exception(index);
             }
             for position in (0..self.pods[index].kernel.connections.len()).rev() {
                 let Connection { pair, ref history } =
@@ -46,6 +47,7 @@ impl World {
         let to = self.pods[server].address;
         let segment = self.new_connection(client, to, PORT);
         let sent = self.send(client, segment, Origin::Socket(0));
+        self.check_limit(client, self.pods[server].namespace, to, Route::Server(server), sent);
         if sent == Fate::Plaintext {
             self.check_plaintext(client, self.pods[server].namespace, to, Route::Server(server));
         }
@@ -97,7 +99,9 @@ impl World {
             (self.namespaces[namespace].service_address, Origin::Socket(0))
         };
         let segment = self.new_connection(client, destination, PORT);
-        if self.send(client, segment, origin) == Fate::Plaintext {
+        let sent = self.send(client, segment, origin);
+        self.check_limit(client, namespace, to, Route::Service, sent);
+        if sent == Fate::Plaintext {
             self.check_plaintext(client, namespace, to, Route::Service);
         }
         self.pods[client].kernel.close(segment.sockets);
@@ -124,6 +128,9 @@ impl World {
         };
         let segment = Segment { sockets: pair, flag: ACK };
         let sent = self.send(index, segment, Origin::Socket(0));
+        let is_server = pair.source.port() == PORT;
+        let route = if is_server { Route::Client(peer) } else { Route::Server(peer) };
+        self.check_limit(index, self.pods[peer].namespace, to, route, sent);
         let history = &mut self.pods[index].kernel.connections[position].history;
         match sent {
             Fate::Rejected(Reason::ConnectionReset) => {
@@ -138,11 +145,7 @@ impl World {
                 let detail = self.describe_packet(index, to, Some(peer));
                 self.cx.fail(Invariant::EncryptedFlowsStayEncrypted, detail);
             }
-            Fate::Plaintext => {
-                let is_server = pair.source.port() == PORT;
-                let route = if is_server { Route::Client(peer) } else { Route::Server(peer) };
-                self.check_plaintext(index, self.pods[peer].namespace, to, route)
-            }
+            Fate::Plaintext => self.check_plaintext(index, self.pods[peer].namespace, to, route),
             _ => {}
         }
         let Some(owner) = self.deliver(index, segment, sent) else {
@@ -174,7 +177,7 @@ impl World {
         self.cx.fail(Invariant::MigratedMeansNoPlaintext, detail);
     }
 
-    fn describe_packet(&self, from: usize, to: IpAddr, peer: Option<usize>) -> String {
+    pub(crate) fn describe_packet(&self, from: usize, to: IpAddr, peer: Option<usize>) -> String {
         let describe = |index: usize| {
             let pod = &self.pods[index];
             let node = &self.nodes[pod.node];

@@ -4,7 +4,7 @@ use std::net::IpAddr;
 use std::time::{Duration, Instant};
 
 use crds::node_member::PodName;
-use crds::v1alpha1::{GroupMember, MemberDirection, MigrationStep};
+use crds::v1alpha1::{BlockedFlows, Cidr, GroupMember, MemberDirection, MigrationStep};
 use k8s_openapi::api::core::v1::Pod as PodObject;
 use operator_core::cluster::{Object, ObjectKind};
 use operator_core::objects::conditions::{CONDITION_MIGRATED, find_condition};
@@ -252,7 +252,17 @@ impl World {
         let Namespace { name, placement, .. } = self.namespaces[index];
         let uid = self.cx.new_id();
         let now = self.cx.clock().time();
-        self.cx.api.put(manifests::group_member(name, uid, placement, &now));
+        let mut member = manifests::group_member(name, uid, placement, &now);
+        if let Object::Member(member) = &mut member
+            && self.cx.limit.is_some()
+        {
+            match &mut member.spec.host {
+                Some(host) => host.pod_networks = vec![Cidr(self.cx.pod_network())],
+                // The pods keep calling outsiders.
+                None => member.spec.active_plaintext = BlockedFlows::Cut,
+            }
+        }
+        self.cx.api.put(member);
         if placement.is_none() {
             let name = PodName {
                 namespace: name.to_owned(),

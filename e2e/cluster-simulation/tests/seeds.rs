@@ -2,8 +2,8 @@
 
 use clap::ValueEnum as _;
 use cluster_simulation::{
-    Coverage, InjectedBug, Violation, list_changed_fields, run, run_audit, run_links, run_paths,
-    run_policies, run_settings, run_with_bug,
+    Coverage, InjectedBug, Invariant, Violation, list_changed_fields, run, run_audit, run_links,
+    run_paths, run_policies, run_settings, run_strict, run_with_bug,
 };
 use crds::Kind;
 
@@ -13,6 +13,9 @@ const ALLOWED_PLAINTEXT: [(&str, u64); 3] = [
     ("allowed: the leader did not see the pod leave", 65),
     ("allowed: the sender has not yet learned that an unencrypted pod has gone", 17),
 ];
+
+/// Seeds in which two namespaces are protected while a roster is stale. Odd ones have public pods.
+const LEAKING_SEEDS: [u64; 4] = [0, 4, 7, 9];
 
 /// Runs the first `count` seeds, and returns the events that any of them has reached.
 fn run_seeds(run: fn(u64, bool) -> Result<Coverage, Violation>, count: u64) -> Coverage {
@@ -55,6 +58,24 @@ fn the_invariants_hold_and_the_seeds_reach_rare_events() {
     ] {
         assert!(total.contains_key(event), "no seed in which {event}");
     }
+}
+
+#[test]
+fn seeds_that_leak_without_the_limit_have_no_plaintext_with_it() {
+    let mut total = Coverage::new();
+    for seed in LEAKING_SEEDS {
+        let leak = run_strict(seed, false, false).expect_err("plaintext without the field");
+        assert_eq!(leak.invariant, Invariant::ForbiddenMeansNoPlaintext, "seed {seed}: {leak}");
+        let coverage = run_strict(seed, true, false);
+        for (event, count) in
+            coverage.unwrap_or_else(|violation| panic!("seed {seed}: {violation}"))
+        {
+            *total.entry(event).or_default() += count;
+        }
+    }
+    total.retain(|event, _| event.starts_with("limit: "));
+    println!("{total:#?}");
+    assert_eq!(total.len(), 5, "the seeds miss a kind of packet: {total:?}");
 }
 
 #[test]

@@ -51,6 +51,31 @@ fn invalid_value_is_rejected_with_its_path() {
 
 #[test]
 #[ignore = "needs helm"]
+fn protect_is_refused_without_what_keeps_new_pods_encrypted() {
+    let helm = Helm::find();
+    let valid = ["nodeAgent.enabled=true", "defaultKeying=Pairs", "protect.all=true"];
+    for (value, expected) in [
+        ("nodeAgent.enabled=false", "set nodeAgent.enabled=true"),
+        ("defaultKeying=Group", "set defaultKeying=Pairs"),
+        ("watchNamespaces={shop}", "leave watchNamespaces empty"),
+        ("injection.mode=Manual", "set injection.mode=Webhook"),
+        ("injection.failurePolicy=Ignore", "set injection.failurePolicy=Fail"),
+        ("groupNamespaces={other}", "to groupNamespaces"),
+        ("protect.namespaces={shop}", "leave it empty with protect.all"),
+        ("protect.all=false,protect.namespaces={kube-system}", "must start without getvpn"),
+        ("protect.all=false,protect.outsiders=Deny", "need protect.all or protect.namespaces"),
+        ("protect.except={a.*}", "at '/protect/except/0'"),
+        ("protect.clusterNetworks={10.0.0.300/8}", "at '/protect/clusterNetworks/0'"),
+    ] {
+        let stderr = helm.render_error("getvpn", &[&valid[..], &[value]].concat());
+        assert!(stderr.contains(expected), "{value}: {stderr}");
+    }
+    let may_label = |values| helm.render("getvpn", values).contains("getvpn-operator-namespaces");
+    assert_eq!([may_label(&valid), may_label(&valid[..2])], [true, false]);
+}
+
+#[test]
+#[ignore = "needs helm"]
 fn image_source_is_required_on_install_but_not_on_upgrade() {
     let helm = Helm::find();
     let no_preloaded_images = "global.imagesOnNodes=false";

@@ -13,6 +13,7 @@
     forbid(clippy::disallowed_macros, clippy::disallowed_methods, clippy::disallowed_types)
 )]
 
+mod flow_selectors;
 mod group_state;
 mod key_ring;
 mod member;
@@ -25,6 +26,7 @@ mod service_ports;
 mod traffic_meter;
 mod traffic_report;
 
+pub use flow_selectors::build_selectors;
 pub use gm_core::shared_map::SharedMap;
 pub use group_state::GroupState;
 pub use key_ring::KeyRing;

@@ -7,6 +7,7 @@ mod hosts;
 mod links;
 mod monitor;
 mod network_policies;
+mod plaintext;
 #[cfg(test)]
 mod tests;
 
@@ -47,6 +48,8 @@ pub struct DesiredState {
     pub nodes: Arc<BTreeSet<IpAddr>>,
     /// Cluster IPs that are left to the node.
     pub passed: Arc<BTreeSet<IpAddr>>,
+    /// The addresses of the cluster that would otherwise count as public.
+    pub internal: Arc<BTreeSet<IpAddr>>,
     pub service_networks: BTreeSet<IpNet>,
     /// The networks behind other members and those of linked clusters, each with its step.
     pub host_networks: BTreeMap<IpNet, MigrationStep>,
@@ -435,6 +438,8 @@ impl MemberFeed {
             self.desired.passed =
                 Arc::new(passed.filter(|_| !self.desired.is_stale_host).collect());
             self.desired.nodes = Arc::new(all().flat_map(|it| &it.nodes).copied().collect());
+            self.desired.internal =
+                Arc::new(all().flat_map(|state| &state.internal).copied().collect());
             self.desired.service_networks =
                 complete().flat_map(|it| &it.service_networks).copied().collect();
         }

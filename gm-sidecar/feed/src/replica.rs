@@ -108,7 +108,8 @@ pub struct ReplicaChanges {
     ///
     /// * the node addresses,
     /// * the Service networks,
-    /// * the cluster IPs of Services whose endpoints are all outside the group.
+    /// * the cluster IPs of Services whose endpoints are all outside the group,
+    /// * the cluster's addresses that look public.
     pub addresses: bool,
 }
 
@@ -177,7 +178,8 @@ impl GroupReplica {
                 for mut items in [update.remove, update.add] {
                     changes.addresses |= !(items.nodes.is_empty()
                         && items.service_networks.is_empty()
-                        && items.passed.is_empty());
+                        && items.passed.is_empty()
+                        && items.internal.is_empty());
                     changes.keys.extend(items.keys.into_keys().chain(items.hosts.into_keys()));
                     let peers =
                         [items.members, items.former_members, items.reassigned, items.nodes];

@@ -281,3 +281,6 @@ pub const NOT_KUBELET_FLOW: u32 = 0x200_0000;
 /// Bit of a pod's conntrack mark: the member opened the UDP flow, and has yet to get an announced
 /// response.
 pub const UNANSWERED_FLOW: u32 = 0x400_0000;
+/// Bit of a pod's conntrack mark: the last packet of the flow's caller arrived encrypted. Only a pod
+/// that limits its outgoing plaintext sets it.
+pub const ENCRYPTED_CALLER: u32 = 0x800_0000;

@@ -37,6 +37,7 @@ reasons! {
     NotAnnounced = ("not_announced", Inbound),
     ProtocolNotAllowed = ("protocol_not_allowed", Inbound),
     Outsider = ("outsider", Inbound),
+    PlaintextForbidden = ("plaintext_forbidden", Outbound),
     ReservedPortOutbound = ("reserved_port_outbound", Outbound),
     ReservedPortInbound = ("reserved_port_inbound", Inbound),
     PacketSocket = ("packet_socket", Outbound),

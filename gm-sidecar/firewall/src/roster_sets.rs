@@ -6,10 +6,11 @@ use std::time::Duration;
 
 use crds::feed::{CountedFlow, ExposureReason, Flow, FlowDirection, Treatment};
 use gm_core::ip::flow::SocketPair;
-use gm_feed::{CounterKind, FlowCounter};
+use gm_feed::{CounterKind, FlowCounter, Observation};
 
 use crate::nft::{ListedElement, encode_fields, set_key};
 use crate::rules::flow_sets::FlowSet;
+use crate::{Reason, Rules};
 
 const FAMILIES: [&str; 2] = ["ipv4", "ipv6"];
 
@@ -102,26 +103,34 @@ fn to_counter(
     }
 }
 
-/// Returns the flows whose requests are plaintext, each with its idle time in seconds. Also returns
-/// the seconds since such a flow last did not fit.
-pub fn select_exposed(counters: &[FlowCounter]) -> (Vec<(Flow, u32)>, Option<u32>) {
-    let mut flows = Vec::new();
-    let mut overflows = Vec::new();
-    for counter in counters {
-        let CountedFlow { direction, protocol, port, .. } = counter.flow;
-        let reason = match counter.flow.treatment {
+/// Returns what the `counters` and the kernel's `rules` say about the member's plaintext.
+pub fn observe_plaintext(rules: &Rules, counters: &[FlowCounter]) -> Observation {
+    let mut seen = Observation {
+        denies_outsiders: rules.pod.denies_outsiders,
+        outgoing_plaintext: rules.outgoing_plaintext(),
+        ..Observation::default()
+    };
+    for FlowCounter { flow, idle_seconds, .. } in counters {
+        let CountedFlow { direction, protocol, port, .. } = *flow;
+        let reason = match flow.treatment {
             Treatment::Outsider => ExposureReason::Outsider,
             Treatment::Migrating => ExposureReason::Migrating,
             Treatment::NoRule => ExposureReason::NoRule,
             Treatment::Exception => ExposureReason::Exception,
+            _ if flow.drop_reason.as_deref() == Some(Reason::PlaintextForbidden.label()) => {
+                ExposureReason::Refused
+            }
             _ => continue,
         };
-        match counter.flow.peer.filter(|_| protocol != 0) {
-            Some(peer) => {
-                flows.push((Flow { reason, direction, peer, protocol, port }, counter.idle_seconds))
+        if let Some(peer) = flow.peer.filter(|_| protocol != 0) {
+            seen.flows.push((Flow { reason, direction, peer, protocol, port }, *idle_seconds));
+        } else if reason != ExposureReason::Refused {
+            let latest = |known: Option<u32>| known.into_iter().chain([*idle_seconds]).min();
+            seen.seconds_since_overflow = latest(seen.seconds_since_overflow);
+            if direction == FlowDirection::Outbound && reason != ExposureReason::Exception {
+                seen.seconds_since_outbound_overflow = latest(seen.seconds_since_outbound_overflow);
             }
-            None => overflows.push(counter.idle_seconds),
         }
     }
-    (flows, overflows.into_iter().min())
+    seen
 }

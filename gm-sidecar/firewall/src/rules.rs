@@ -16,6 +16,7 @@ mod matches;
 mod network_policies;
 pub mod open_connections;
 mod peers;
+mod plaintext_limit;
 pub mod redirect;
 mod roster;
 mod services;
@@ -27,6 +28,7 @@ use std::sync::Arc;
 use crds::announcements::AnnouncementSettings;
 use crds::feed::{MigrationStep, SubscriptionSettings};
 use crds::member_config::network_policies::NetworkPolicies;
+use crds::plaintext::PlaintextLimit;
 use gm_core::ip::flow::SocketPair;
 use gm_core::member::TrafficPlan;
 use gm_core::spd::Selector;
@@ -73,6 +75,7 @@ pub struct PodRules {
     /// The addresses by which other members know this one.
     pub addresses: Vec<IpAddr>,
     pub denies_outsiders: bool,
+    pub plaintext_limit: Option<PlaintextLimit>,
     pub announcements: Option<AnnouncementSettings>,
     /// The local bypass entries that are meant only for the kubelet.
     pub kubelet_probes: Vec<Selector>,
@@ -96,6 +99,8 @@ pub struct Elements {
     pub nodes: Arc<BTreeSet<IpAddr>>,
     /// Cluster IPs that are left to the node.
     pub passed: Arc<BTreeSet<IpAddr>>,
+    /// The addresses of the cluster that would otherwise count as public.
+    pub internal: Arc<BTreeSet<IpAddr>>,
     pub listed_peers: ListedPeers,
     pub esp_flows: Arc<BTreeSet<EspFlow>>,
 }
@@ -104,6 +109,7 @@ impl PodRules {
     pub fn set_settings(&mut self, settings: &SubscriptionSettings) {
         self.addresses.clone_from(&settings.addresses);
         self.denies_outsiders = settings.denies_outsiders;
+        self.plaintext_limit.clone_from(&settings.plaintext_limit);
         self.announcements.clone_from(&settings.announcements);
         self.hosts.own = settings.host.clone().unwrap_or_default();
     }
@@ -127,6 +133,7 @@ impl PodRules {
         elements.frontends = desired.frontends.clone();
         elements.nodes = Arc::clone(&desired.nodes);
         elements.passed = Arc::clone(&desired.passed);
+        elements.internal = Arc::clone(&desired.internal);
     }
 }
 
@@ -149,6 +156,7 @@ impl Ruleset {
                     peers::diff_resets(&mut batch, old, new);
                 }
                 firewall::service_guard::diff_elements(&mut batch, &self.rules, old, new);
+                plaintext_limit::diff_elements(&mut batch, &self.rules, old, new);
             }
             TableId::Roster => roster::diff_elements(&mut batch, old, new),
             TableId::Services => services::diff_elements(&mut batch, &self.rules, old, new),

@@ -2,7 +2,6 @@
 //! error includes the file, the field or line, and the fix.
 
 mod fallback_rules;
-mod flow_selectors;
 
 use std::collections::BTreeMap;
 use std::net::SocketAddr;
@@ -23,7 +22,7 @@ use serde::Deserialize;
 use zeroize::Zeroizing;
 
 pub use fallback_rules::FallbackRules;
-pub(crate) use flow_selectors::build_selectors;
+pub(crate) use gm_feed::build_selectors;
 
 use crate::datapath::MulticastReplication;
 

@@ -222,6 +222,14 @@ pub struct InstallArgs {
     /// wherever they work
     #[arg(long, value_enum, ignore_case = true)]
     pub placement: Option<Placement>,
+    /// Encrypt every namespace, also those that are created later. Shows the namespaces that the
+    /// cluster needs in order to start, and excepts them. Needs node agents
+    #[arg(long)]
+    pub protect_all: bool,
+    /// A further namespace for `--protect-all` to leave out; a final `*` matches any rest. Can be
+    /// repeated
+    #[arg(long, value_name = "NAMESPACE", value_delimiter = ',', requires = "protect_all")]
+    pub except: Vec<String>,
     /// How long Helm waits for the operator and the agents, such as 90s or 10m
     #[arg(long, value_name = "TIME", default_value = "10m", value_parser = parse_duration)]
     pub timeout: Duration,

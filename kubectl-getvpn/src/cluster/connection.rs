@@ -107,6 +107,16 @@ impl Connection {
         if self.all_namespaces { Api::all(self.client.clone()) } else { self.namespaced_api() }
     }
 
+    /// Lists a custom resource. There is none if its CRD is missing.
+    pub async fn list_if_served<K: NamespacedResource>(&self) -> Result<Vec<K>, ClusterError> {
+        match list_valid(self.api_for_listing(), &ListParams::default()).await {
+            Err(kube::Error::Api(status)) if status.code == 404 => Ok(Vec::new()),
+            listed => {
+                listed.map_err(ClusterError::wrap_api_error(format!("list {}s", K::kind(&()))))
+            }
+        }
+    }
+
     /// Lists objects through [`Self::api_for_listing`] with an optional label selector. `operation`
     /// describes the request in error messages.
     pub async fn list<K: NamespacedResource>(

@@ -1,5 +1,6 @@
-//! Maps the remote addresses of unencrypted flows to pod, Service and node names. Also generates
-//! the `bypass` settings that exempt these flows from encryption.
+//! Maps the remote addresses of unencrypted flows to pod, Service and node names.
+
+pub mod exceptions;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
@@ -10,15 +11,13 @@ use ipnet::IpNet;
 use k8s_openapi::api::core::v1::{Node, Pod, Service};
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::Time;
 use kube::ResourceExt;
-use operator_core::objects::fingerprint;
-use operator_core::objects::labels::{Labels, NAMESPACE_NAME_LABEL};
+use operator_core::objects::labels::{Labels, contains_all};
 use operator_core::pods::node_context::node_source_addresses;
-use operator_core::pods::services::cluster_ips_of_service;
+use operator_core::pods::services::{cluster_ips_of_service, load_balancer_ips, resolve_port};
 use operator_core::resources::group_member::pods::{
-    is_finished, owning_workload, pod_ip_addresses, uses_host_network,
+    all_containers, is_finished, owning_workload, pod_ip_addresses, uses_host_network,
 };
 use serde::Serialize;
-use serde_json::{Value, json};
 
 use super::addresses::namespaced_name;
 use super::hosts::has_address;
@@ -56,6 +55,14 @@ pub struct PeerIndex {
     /// The networks from which pods may get their addresses.
     pod_networks: BTreeSet<IpNet>,
     hosts: Vec<GroupMember>,
+    /// By cluster IP and port.
+    backends: BTreeMap<(IpAddr, i32), Backend>,
+}
+
+/// The pods behind a port of a Service.
+struct Backend {
+    selector: (String, Labels),
+    port: i32,
 }
 
 /// Aggregated flows between two workloads on one port.
@@ -74,6 +81,12 @@ pub struct UnencryptedFlowRow {
     pub is_pod: bool,
     #[serde(skip)]
     selector: Option<(String, Labels)>,
+    /// The server's port after a Service has translated it.
+    #[serde(skip)]
+    target_port: i32,
+    /// Whether nothing in the cluster has the peer's address.
+    #[serde(skip)]
+    is_unowned: bool,
 }
 
 impl PeerIndex {
@@ -88,7 +101,10 @@ impl PeerIndex {
             .iter()
             .map(|it| (node_source_addresses(it, &|_| false), format!("node {}", it.name_any())))
             .chain(services.iter().map(|it| {
-                (cluster_ips_of_service(it), format!("Service {}", namespaced_name(it)))
+                let external = it.spec.iter().flat_map(|spec| &spec.external_ips).flatten();
+                let mut addresses = [cluster_ips_of_service(it), load_balancer_ips(it)].concat();
+                addresses.extend(external.filter_map(|address| address.parse::<IpAddr>().ok()));
+                (addresses, format!("Service {}", namespaced_name(it)))
             }));
         for (addresses, name) in nodes_and_services {
             add(addresses, FlowPeer { name, selector: None, is_pod: false }, i64::MIN..=i64::MAX);
@@ -111,7 +127,8 @@ impl PeerIndex {
             let selector = (!labels.is_empty()).then_some((namespace, labels));
             add(pod_ip_addresses(pod), FlowPeer { name, selector, is_pod: true }, lifetime(pod));
         }
-        Self { owners, pod_networks, hosts: Vec::new() }
+        let backends = services.iter().flat_map(|service| list_backends(service, pods)).collect();
+        Self { owners, pod_networks, hosts: Vec::new(), backends }
     }
 
     pub fn with_hosts(self, hosts: Vec<GroupMember>) -> Self {
@@ -144,7 +161,11 @@ impl PeerIndex {
             let peer = self.find_owner(address, &flow.last_seen_time);
             let ExposedFlow { direction, protocol_number, port, reason, .. } = *flow;
             let key = (&flow.workload, reason, direction, peer.clone(), protocol_number, port);
+            let backend = self.backends.get(&(address, port));
+            let backend = backend.filter(|_| direction == FlowDirection::Outbound);
             let row = rows.entry(key).or_insert_with(|| UnencryptedFlowRow {
+                is_unowned: !peer.is_pod && peer.name == flow.peer,
+                target_port: backend.map_or(port, |backend| backend.port),
                 workload: flow.workload.clone(),
                 peer: peer.name,
                 addresses: BTreeSet::new(),
@@ -154,13 +175,42 @@ impl PeerIndex {
                 reason,
                 last_seen_time: flow.last_seen_time.clone(),
                 is_pod: peer.is_pod,
-                selector: peer.selector,
+                selector: backend.map(|backend| backend.selector.clone()).or(peer.selector),
             });
             row.addresses.insert(address);
             row.last_seen_time.0 = row.last_seen_time.0.max(flow.last_seen_time.0);
         }
         rows.into_values().collect()
     }
+}
+
+/// Leaves out the ports of a Service without a selector, and those whose name no pod has.
+fn list_backends(service: &Service, pods: &[Pod]) -> Vec<((IpAddr, i32), Backend)> {
+    let Some(spec) = &service.spec else {
+        return Vec::new();
+    };
+    let Some(labels) = spec.selector.as_ref().filter(|labels| !labels.is_empty()) else {
+        return Vec::new();
+    };
+    let own = pods.iter().filter(|pod| pod.metadata.namespace == service.metadata.namespace);
+    let containers = own.filter(|pod| contains_all(pod.labels(), labels)).flat_map(all_containers);
+    let named: Vec<_> =
+        containers.flat_map(|container| &container.ports).flatten().cloned().collect();
+    let mut backends = Vec::new();
+    for port in spec.ports.iter().flatten() {
+        let target = match &port.target_port {
+            Some(target) => resolve_port(target, &named).map(i32::from),
+            None => Some(port.port),
+        };
+        for (address, target) in cluster_ips_of_service(service)
+            .into_iter()
+            .filter_map(|address| Some((address, target?)))
+        {
+            let selector = (service.namespace().unwrap_or_default(), labels.clone());
+            backends.push(((address, port.port), Backend { selector, port: target }));
+        }
+    }
+    backends
 }
 
 /// Returns the Unix times between which a pod may have sent packets.
@@ -190,6 +240,11 @@ impl UnencryptedFlowRow {
             && matches!(self.reason, ExposureReason::Outsider | ExposureReason::Refused)
     }
 
+    /// Returns whether `outgoingPlaintext: Deny` would drop these flows.
+    pub fn is_outgoing_plaintext(&self) -> bool {
+        self.direction == FlowDirection::Outbound && self.reason != ExposureReason::Exception
+    }
+
     /// Returns "TCP" or "UDP". Returns `None` for other protocols, because the custom resources
     /// support ports only for these two.
     pub fn protocol(&self) -> Option<&'static str> {
@@ -198,115 +253,5 @@ impl UnencryptedFlowRow {
             17 => Some("UDP"),
             _ => None,
         }
-    }
-}
-
-/// Builds the `bypassPods` and `bypass` entries that would allow the given inbound flows without
-/// encryption. No entry names a pod's address.
-pub fn build_bypass_entries(rows: &[UnencryptedFlowRow]) -> BTreeMap<&'static str, Vec<Value>> {
-    let mut entries = BTreeMap::<String, (&str, Value, BTreeSet<i32>)>::new();
-    for row in rows.iter().filter(|it| !it.is_unselectable_pod()) {
-        let (list, peer_entries) = match &row.selector {
-            Some((namespace, labels)) if row.protocol().is_some() => {
-                let namespace = json!({ "matchLabels": { NAMESPACE_NAME_LABEL: namespace } });
-                (
-                    "bypassPods",
-                    vec![
-                        json!({ "namespaceSelector": namespace, "podSelector": { "matchLabels": labels } }),
-                    ],
-                )
-            }
-            _ => (
-                "bypass",
-                row.addresses
-                    .iter()
-                    .map(|it| json!({ "destination": IpNet::from(*it).to_string() }))
-                    .collect(),
-            ),
-        };
-        for mut entry in peer_entries {
-            match row.protocol() {
-                Some(name) => entry["protocol"] = json!(name),
-                None => entry["protocolNumber"] = json!(row.protocol_number),
-            }
-            let words: Vec<&str> = row
-                .peer
-                .split(|it: char| !it.is_ascii_alphanumeric())
-                .filter(|it| !it.is_empty())
-                .collect();
-            let name = format!(
-                "from-{:.50}-{:.6}",
-                words.join("-").to_lowercase(),
-                fingerprint::hash_hex(&entry)
-            );
-            let (_, _, ports) = entries.entry(name).or_insert((list, entry, BTreeSet::new()));
-            ports.extend(row.protocol().map(|_| row.port));
-        }
-    }
-    let mut lists = BTreeMap::<_, Vec<Value>>::new();
-    for (name, (list, mut entry, ports)) in entries {
-        entry["name"] = json!(name);
-        if !ports.is_empty() {
-            entry["sourcePorts"] = ports.iter().map(ToString::to_string).collect();
-        }
-        lists.entry(list).or_default().push(entry);
-    }
-    lists
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn workload_pods_share_one_bypass_entry_and_other_peers_use_addresses() {
-        let pod = |address: &str| {
-            let owner = json!({ "kind": "ReplicaSet", "name": "nginx-5d", "controller": true });
-            let labels = json!({ "app": "nginx", "pod-template-hash": "5d" });
-            let metadata = json!({ "namespace": "edge", "name": address, "labels": labels, "ownerReferences": [owner] });
-            serde_json::from_value(json!({ "metadata": metadata, "status": { "podIP": address } }))
-                .expect("a pod")
-        };
-        let flows = [
-            ("10.1.0.1", 6, 80),
-            ("10.1.0.2", 6, 80),
-            ("10.1.0.2", 6, 443),
-            ("2001:db8::", 58, 0),
-            // A pod that is gone, and a protocol that `bypassPods` cannot name.
-            ("10.1.7.7", 6, 80),
-            ("10.1.0.1", 1, 0),
-        ];
-        let flows = flows.map(|(peer, protocol_number, port)| ExposedFlow {
-            workload: "web".to_owned(),
-            peer: peer.to_owned(),
-            direction: FlowDirection::Inbound,
-            protocol_number,
-            port,
-            reason: ExposureReason::Outsider,
-            last_seen_time: Time(Default::default()),
-        });
-        let rows =
-            PeerIndex::new(&["10.1.0.1", "10.1.0.2"].map(pod), &[], &[]).aggregate_flows(&flows);
-        let peers: Vec<_> = rows.iter().map(|it| (it.peer.as_str(), it.addresses.len())).collect();
-        assert_eq!(
-            peers,
-            [
-                ("10.1.7.7", 1),
-                ("2001:db8::", 1),
-                ("edge/nginx", 1),
-                ("edge/nginx", 2),
-                ("edge/nginx", 1)
-            ]
-        );
-        let lists = build_bypass_entries(&rows);
-        let ([pods], [other]) = (&lists["bypassPods"][..], &lists["bypass"][..]) else {
-            panic!("{lists:?}")
-        };
-        assert_eq!(pods["podSelector"], json!({ "matchLabels": { "app": "nginx" } }));
-        assert_eq!(pods["sourcePorts"], json!(["80", "443"]));
-        assert_eq!(
-            *other,
-            json!({ "name": other["name"], "destination": "2001:db8::/128", "protocolNumber": 58 })
-        );
     }
 }

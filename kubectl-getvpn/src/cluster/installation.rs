@@ -11,6 +11,7 @@ use kube::api::ListParams;
 use operator_core::migration::plugin_policies::{PluginPolicies, Scan};
 use operator_core::objects::list_utils::sorted_unique;
 use operator_core::pods::injection::WEBHOOK_CONFIGURATIONS;
+use operator_core::pods::namespace_protection::coverage::Coverage;
 
 use super::connection::{Connection, list_valid};
 use super::error::{ClusterError, is_forbidden};
@@ -110,9 +111,21 @@ impl OperatorFlags {
         self.get("--pair-keys") == Some("enabled")
     }
 
-    pub fn group_namespaces(&self) -> Vec<String> {
-        let listed = self.get("--group-namespace").into_iter();
+    fn get_list(&self, name: &str) -> Vec<String> {
+        let listed = self.get(name).into_iter();
         listed.flat_map(|names| names.split(',')).map(str::to_owned).collect()
+    }
+
+    pub fn group_namespaces(&self) -> Vec<String> {
+        self.get_list("--group-namespace")
+    }
+
+    pub fn coverage(&self, operator_namespace: &str) -> Coverage {
+        Coverage {
+            namespaces: self.get_list("--protect-namespace"),
+            except: self.get_list("--protect-except"),
+            operator_namespace: operator_namespace.to_owned(),
+        }
     }
 
     pub fn image_pull_secret(&self) -> Option<&str> {

@@ -9,7 +9,7 @@ use kube::{Api, ResourceExt};
 use operator_core::migration::plugin_policies::{NamespacePods, PluginPolicies, Selecting};
 use operator_core::objects::labels;
 use operator_core::pods::injection::find_quota_conflict;
-use operator_core::pods::namespace_protection::webhooks::{ControlPlane, RequiredWebhooks};
+use operator_core::pods::namespace_protection::webhooks::{ControlPlane, Webhooks};
 use operator_core::pods::namespace_protection::{
     DEFAULT_GROUP_MEMBER_NAME, EMPTY_DIR_NOTE, GroupName, NamespaceProtection, default_placement,
     has_default_storage_class, has_dns_label_chars,
@@ -57,11 +57,6 @@ pub struct ProtectRequest<'a> {
     pub apply_flags: &'a dyn Fn(&mut GetVpnGroupSpec),
     pub is_rehearsal: bool,
     pub is_dry_run: bool,
-}
-
-/// Returns whether a namespace belongs to Kubernetes or to its distribution.
-pub fn is_platform_namespace(name: &str) -> bool {
-    name.starts_with("kube-") || name.starts_with("openshift")
 }
 
 /// Returns a namespace, or a usage error if it does not exist.
@@ -231,6 +226,15 @@ pub async fn find_plugin_policies<'a>(
     }))
 }
 
+pub async fn list_webhooks(connection: &Connection) -> Result<Webhooks, ClusterError> {
+    let client = &connection.client;
+    let all = ListParams::default();
+    let wrap = || ClusterError::wrap_api_error("list admission webhooks");
+    let mutating = Api::all(client.clone()).list(&all).await.map_err(wrap())?;
+    let validating = Api::all(client.clone()).list(&all).await.map_err(wrap())?;
+    Ok(Webhooks::new(mutating.items, validating.items))
+}
+
 /// Returns an error message for each webhook in `namespaces` that must admit getvpn's own pods.
 async fn check_webhooks(
     connection: &Connection,
@@ -238,12 +242,7 @@ async fn check_webhooks(
     group_namespace: &Namespace,
     namespaces: &[String],
 ) -> Result<Vec<String>, ClusterError> {
-    let client = &connection.client;
-    let all = ListParams::default();
-    let wrap = || ClusterError::wrap_api_error("list admission webhooks");
-    let mutating = Api::all(client.clone()).list(&all).await.map_err(wrap())?;
-    let validating = Api::all(client.clone()).list(&all).await.map_err(wrap())?;
-    let webhooks = RequiredWebhooks::new(mutating.items, validating.items);
+    let webhooks = list_webhooks(connection).await?;
     let operator_namespace = get_namespace(connection, &plan.operator_namespace).await?;
     let control_plane = ControlPlane {
         operator_namespace: &operator_namespace.metadata,

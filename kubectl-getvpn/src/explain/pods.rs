@@ -1,11 +1,11 @@
 //! Explains how a packet between two pods or hosts is handled, given their group memberships.
 
 use crds::policy::{Action, Direction, GroupPolicy};
-use crds::v1alpha1::{GroupMember, MigrationStep};
-use operator_core::migration::pods::denies_non_members;
+use crds::v1alpha1::{GroupMember, MigrationStep, OutgoingPlaintext};
 use operator_core::objects::conditions::find_condition;
 use operator_core::pods::services::ALL_NETWORKS;
 use operator_core::resources::group_sharing::GroupKey;
+use operator_core::resources::strictness::{current_outgoing_plaintext, refuses_outsiders};
 use operator_core::traffic::explain::rules_in_order;
 
 use super::{PacketQuery, RuleMatch, describe_packet_verdict};
@@ -128,10 +128,23 @@ pub(crate) fn explain_packet_between(
     sentences.extend(sender.collect_warnings(receiver, query));
     sentences.extend(receiver.collect_warnings(sender, query));
     let mut receiver_members = receiver.groups.iter().map(|(member, _)| member);
-    if receiver_members.clone().any(denies_non_members)
+    let has_begun = |member: &GroupMember| {
+        member.migration().is_none_or(|status| status.step == MigrationStep::Strict)
+    };
+    if receiver_members.clone().any(|member| refuses_outsiders(member) && has_begun(member))
         && !receiver_members.any(|it| sender.is_in_group(GroupKey::from_member(it)))
     {
         sentences.push(format!("{} has `outsiders: Deny`, and refuses the connection unless a preset or a bypass covers it", receiver.name));
+    }
+    let limit = sender.groups.iter().map(|(member, _)| current_outgoing_plaintext(member)).max();
+    let is_shared =
+        |(member, _): &(GroupMember, _)| receiver.is_in_group(GroupKey::from_member(member));
+    if let Some(limit) = limit.filter(|limit| *limit > OutgoingPlaintext::Allow)
+        && !sender.groups.iter().any(is_shared)
+    {
+        let public =
+            if limit == OutgoingPlaintext::AllowPublic { "the address is public or " } else { "" };
+        sentences.push(format!("{} has `outgoingPlaintext: {limit:?}`, and drops an unencrypted packet unless {public}a preset or a bypass covers it", sender.name));
     }
     sentences.join(". ")
 }

@@ -10,6 +10,7 @@ use kube::ResourceExt;
 use operator_core::link::is_over_link;
 use operator_core::objects::list_utils::counted;
 use operator_core::objects::list_utils::join_truncated;
+use operator_core::pods::namespace_protection::cold_start::is_platform_namespace;
 use operator_core::traffic::drops::DropKind;
 use operator_core::traffic::edges::is_preset_label;
 use operator_core::traffic::verdict::{
@@ -21,7 +22,6 @@ use serde_json::{Value, json};
 
 use super::{format_time, now};
 use crate::cluster::addresses::namespaced_name;
-use crate::cluster::protect_preflight::is_platform_namespace;
 
 /// One end of a conversation.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize)]

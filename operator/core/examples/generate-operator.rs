@@ -7,8 +7,15 @@ use operator_core::rbac::{RULES, Rule, Scope};
 
 const GENERATED_FROM: &str = "operator/core/src/rbac.rs by `cargo xtask generate`. Do not edit.";
 
-/// Describes `charts/getvpn/templates/node-agent/rbac.yaml`.
-const NODE_AGENT_SECTION: &str = "
+/// Describes `protect/operator.yaml` and `node-agent/rbac.yaml` in `charts/getvpn/templates`.
+const OPTIONAL_SECTIONS: &str = "
+## With `protect.all` or `protect.namespaces`
+
+| API group | Resources | Verbs | What for |
+|---|---|---|---|
+| core | `namespaces` | `patch` | Adds the label `getvpn.dev/injection=protect` to covered namespaces; an admission policy refuses every other change |
+| `admissionregistration.k8s.io` | `validatingadmissionpolicybindings`, only that of `getvpn-unlabelled-namespaces` | `get` | Reads since when namespaces are covered |
+
 ## Node agents
 
 | API group | Resources | Verbs | What for |
@@ -161,7 +168,7 @@ fn render_reference_page() -> String {
             let _ = writeln!(text, "{}", render_table_row(rule));
         }
     }
-    text + NODE_AGENT_SECTION
+    text + OPTIONAL_SECTIONS
 }
 
 fn render_table_row(rule: &Rule) -> String {

@@ -6,6 +6,7 @@
 pub mod companions;
 pub mod configuration;
 pub mod counts;
+pub mod coverage;
 pub mod feeds;
 pub mod group;
 pub mod groups;
@@ -19,6 +20,8 @@ use std::time::{Duration, Instant};
 
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::Time;
 use k8s_openapi::jiff::Timestamp;
+
+use crate::pods::namespace_protection::coverage::Coverage;
 
 pub use index::{
     Index, NamespaceResources, Object, ObjectKind, Reads, ReportSource, Selection,
@@ -53,6 +56,7 @@ pub struct Options {
     pub sidecar_image: String,
     pub has_webhook: bool,
     pub has_node_agents: bool,
+    pub coverage: Coverage,
     /// The DNS servers of the operator's own pod.
     pub name_servers: Vec<std::net::IpAddr>,
     /// The API server's address in the environment of the operator's own pod.

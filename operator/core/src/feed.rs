@@ -27,6 +27,7 @@ use crate::pods::services::{
 };
 use crate::resources::group_member::pods::{all_containers, pod_ip_addresses};
 use crate::resources::group_sharing::GroupKey;
+use crate::resources::strictness::is_routed;
 use crate::workload::Workload;
 
 pub use former_members::VacantAddress;
@@ -64,6 +65,8 @@ pub struct FeedLinks {
 pub struct NamespaceState {
     pub pods: Vec<AdmittedWorkload>,
     pub services: Vec<StreamedService>,
+    /// The addresses of its Services and load balancers that the Internet routes.
+    pub routed_addresses: Vec<IpAddr>,
     /// Whether `unprotect --now` has released the namespace's pods.
     pub is_released: bool,
     /// The `heldBack` entries of the namespace's GroupMembers, each with the group's
@@ -199,6 +202,11 @@ impl ClusterState {
         let mut ports = PortMap::new();
         items.nodes.clone_from(&self.nodes);
         items.service_networks.clone_from(&self.service_networks);
+        items.internal.extend(self.nodes.iter().filter(|address| is_routed(**address)));
+        let routed = self.namespaces.values().flat_map(|namespace| &namespace.routed_addresses);
+        items.internal.extend(routed.filter(|address| {
+            !self.service_networks.iter().any(|network| network.contains(*address))
+        }));
         let led_to_members = |key| {
             let port = published.and_then(|it| it.ports.get(key));
             port.is_some_and(|it| it.frontends.iter().any(|it| !it.optional))

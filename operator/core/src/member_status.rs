@@ -145,6 +145,8 @@ pub fn compute_status_with_conditions(
         network_policies: enforces_network_policies(inputs.member, inputs.group)
             .then_some(NetworkPolicyMode::Enforce),
         exposure: previous.exposure,
+        outsiders: previous.outsiders,
+        outgoing_plaintext: previous.outgoing_plaintext,
         traffic: previous.traffic,
     }
 }

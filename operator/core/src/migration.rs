@@ -11,6 +11,7 @@ pub mod announcements;
 mod blocker;
 pub(crate) mod links;
 pub mod networks;
+pub mod plaintext;
 pub mod plugin_policies;
 pub mod pods;
 pub mod refused_sources;

@@ -18,4 +18,5 @@ pub mod pod_selection;
 pub mod policy;
 pub(crate) mod rejection;
 pub mod rule_expansion;
+pub mod strictness;
 mod warnings;

@@ -1,5 +1,6 @@
 //! The operator's one description of a member pod, an outsider or a host.
 
+mod driver;
 mod member;
 mod trim;
 
@@ -21,6 +22,7 @@ use crate::resources::group_member::pods::{
 use crate::resources::host;
 use crate::resources::pod_selection::{PodLabels, SelectorIndex};
 
+pub use driver::Driver;
 pub use member::{MemberState, REASON_NODE_AGENT_UNAVAILABLE, REASON_NODE_NOT_READY};
 
 /// Grace period in seconds during which a new pod may be without keys.
@@ -69,6 +71,7 @@ pub struct Identity {
     pub ports: Vec<ContainerPort>,
     pub created: Option<Time>,
     pub uses_host_network: bool,
+    pub driver: Option<Driver>,
     /// Whether it is being deleted. It may run for hours, or have released its addresses.
     pub is_terminating: bool,
     pub is_finished: bool,
@@ -126,6 +129,7 @@ impl Workload {
             ports: ports.cloned().collect(),
             created: pod.metadata.creation_timestamp.clone(),
             uses_host_network: uses_host_network(&pod),
+            driver: Driver::from_pod(&pod),
             is_terminating: pod.metadata.deletion_timestamp.is_some(),
             is_finished: is_finished(&pod),
         };

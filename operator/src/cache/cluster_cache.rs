@@ -86,6 +86,7 @@ impl ClusterCache {
             sidecar_image: arguments.sidecar_image.clone(),
             has_webhook: arguments.webhook == FeatureToggle::Enabled,
             has_node_agents: arguments.node_agents == FeatureToggle::Enabled,
+            coverage: arguments.coverage(),
             name_servers: addresses.name_servers,
             api_servers: addresses.api_servers,
         });

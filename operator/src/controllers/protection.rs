@@ -1,12 +1,15 @@
 //! Sets up encryption for namespaces labelled `getvpn.dev/injection=protect`.
 //!
-//! The controller adds each such namespace to the default group.
+//! The controller adds each such namespace to the default group. It also adds that label to the
+//! namespaces that the chart's `protect` values cover.
 //!
 //! The group and the GroupMembers are created once and not reconciled, so that users can edit them.
 //! Removing the label does not delete any resource.
 
+mod coverage;
+
 use std::collections::BTreeSet;
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use crds::v1alpha1::{GetVpnGroup, GroupMember, SecurityAssociation};
 use k8s_openapi::api::core::v1::Namespace;
@@ -14,15 +17,17 @@ use k8s_openapi::api::storage::v1::StorageClass;
 use kube::api::{ListParams, PostParams};
 use kube::core::PartialObjectMeta;
 use kube::{Api, ResourceExt};
+use operator_core::cluster::coverage::{NO_PAIR_KEYS, find_webhook_cycles, has_pair_keys};
 use operator_core::objects::labels;
-use operator_core::pods::namespace_protection::webhooks::{ControlPlane, RequiredWebhooks};
+use operator_core::pods::namespace_protection::coverage::COVERED_ANNOTATION;
 use operator_core::pods::namespace_protection::{
     self, DEFAULT_GROUP_MEMBER_NAME, DEFAULT_GROUP_NAME, GroupName, NamespaceProtection,
 };
 use operator_core::resources::group_sharing::GroupKey;
+use runtime::clock;
 use runtime::message::Message;
 use serde::Serialize;
-use serde_json::Value;
+use serde_json::{Value, json};
 
 use crate::cli::FeatureToggle;
 use crate::context::Context;
@@ -44,14 +49,27 @@ pub(super) async fn protect_namespaces(context: Context) {
     };
     let mut namespace_events = namespaces.subscribe();
     let mut members = context.cache.members.subscribe();
+    let mut groups = context.cache.groups.subscribe();
     let mut deleted = BTreeSet::<String>::new();
+    let mut scanned_at: Option<Instant> = None;
     loop {
         let mut errors = Vec::new();
+        if scanned_at.is_none_or(|at| at + RESYNC_INTERVAL <= clock::now()) {
+            match coverage::scan_admission(&context).await {
+                Ok(()) => scanned_at = Some(clock::now()),
+                Err(error) => errors.push(error),
+            }
+            report_webhook_cycles(&context).await;
+        }
         for name in std::mem::take(&mut deleted) {
             if let Err(error) = remove_from_allowed_namespaces(&context, &name).await {
                 errors.push(error);
                 deleted.insert(name);
             }
+        }
+        let is_covering = context.arguments.coverage().is_enabled();
+        if is_covering {
+            errors.extend(cover_namespaces(&context).await);
         }
         for namespace in namespaces.all() {
             let name = namespace.name_any();
@@ -73,6 +91,7 @@ pub(super) async fn protect_namespaces(context: Context) {
         tokio::select! {
             () = namespace_changed => {}
             () = wait_for_change(&mut members, |event| matches!(event, WatchEvent::Deleted(_))) => {}
+            () = wait_for_change(&mut groups, |_| is_covering) => {}
             () = tokio::time::sleep(log_errors_and_choose_delay(&errors)) => {}
         }
     }
@@ -86,20 +105,34 @@ pub(super) fn log_errors_and_choose_delay(errors: &[Error]) -> Duration {
     if errors.is_empty() { RESYNC_INTERVAL } else { RETRY_INTERVAL }
 }
 
-async fn protect_namespace(
-    context: &Context,
-    namespace: &PartialObjectMeta<Namespace>,
-) -> Result<(), Error> {
+/// Creates the default group, keeps the chart's settings in it, and labels the covered namespaces.
+async fn cover_namespaces(context: &Context) -> Vec<Error> {
     let operator_namespace = &context.arguments.namespace;
-    let name = namespace.name_any();
+    if let Some(group) = context.cache.groups.get(operator_namespace, DEFAULT_GROUP_NAME) {
+        let settings = coverage::build_settings_patch(&context.arguments.protect, &group);
+        let mut errors = Vec::from_iter(patch_group(context, settings).await.err());
+        errors.extend(coverage::label_namespaces(context, &group).await);
+        return errors;
+    }
+    // The key servers must run before a namespace with running pods gets its label.
+    let create = async {
+        coverage::scan_admission(context).await?;
+        let plan = read_plan(context).await?;
+        match coverage::list_initial_namespaces(context) {
+            Some(names) if plan.existing.is_none() => create_group(context, &plan, &names).await,
+            _ => Ok(()),
+        }
+    };
+    Vec::from_iter(create.await.err())
+}
+
+async fn read_plan(context: &Context) -> Result<NamespaceProtection, Error> {
+    let operator_namespace = &context.arguments.namespace;
     // Read the group from the API server. The cached copy may be stale if this controller has just
     // added another namespace to the group.
     let listed = groups_api(context).list(&by_name(DEFAULT_GROUP_NAME)).await;
-    let plan = NamespaceProtection {
-        group: GroupName {
-            namespace: operator_namespace.clone(),
-            name: DEFAULT_GROUP_NAME.to_owned(),
-        },
+    Ok(NamespaceProtection {
+        group: GroupName::default_in(operator_namespace),
         existing: listed
             .api_context(|| format!("read group {operator_namespace}/{DEFAULT_GROUP_NAME}"))?
             .items
@@ -110,38 +143,68 @@ async fn protect_namespace(
         operator_namespace: operator_namespace.clone(),
         has_pair_keys: context.arguments.pair_keys == FeatureToggle::Enabled,
         group_namespaces: context.arguments.group_namespaces.clone(),
-    };
+    })
+}
+
+async fn create_group(
+    context: &Context,
+    plan: &NamespaceProtection,
+    names: &BTreeSet<String>,
+) -> Result<(), Error> {
+    let operator_namespace = &context.arguments.namespace;
+    let home = context.cache.namespace(operator_namespace);
+    let uid = home.and_then(|home| home.uid()).unwrap_or_default();
+    let classes = Api::<StorageClass>::all(context.client.clone());
+    let classes = classes.list(&ListParams::default()).await;
+    let classes = classes.api_context(|| "list StorageClasses".to_owned())?;
+    let has_class = namespace_protection::has_default_storage_class(&classes.items);
+    if !has_class {
+        tracing::info!("{}", namespace_protection::EMPTY_DIR_NOTE);
+    }
+    let [mut group, association] = plan.build_group_manifests(names, has_class, &uid);
+    coverage::add_settings(&context.arguments.protect, &mut group["spec"]);
+    // Create the SecurityAssociation only if it is missing. An earlier attempt may have created it
+    // and then failed.
+    if context.cache.associations.get(operator_namespace, DEFAULT_GROUP_NAME).is_none() {
+        create_resource::<SecurityAssociation>(context, association).await?;
+    }
+    create_resource::<GetVpnGroup>(context, group).await
+}
+
+async fn protect_namespace(
+    context: &Context,
+    namespace: &PartialObjectMeta<Namespace>,
+) -> Result<(), Error> {
+    let name = namespace.name_any();
+    let plan = read_plan(context).await?;
     let members = context.cache.members.in_namespace(&name);
     let mut problems =
         plan.check_prerequisites(&namespace.metadata, members.iter().map(AsRef::as_ref));
-    let webhooks = list_required_webhooks(context).await?;
-    let group = (operator_namespace.as_str(), DEFAULT_GROUP_NAME);
-    problems.extend(find_webhook_cycles(context, &webhooks, &name, group));
+    let is_covered = context.arguments.coverage().covers(&name);
+    // Nothing that appears in a covered namespace may keep it out. Its status reports a cycle.
+    if !is_covered {
+        coverage::scan_admission(context).await?;
+        let group = GroupKey { namespace: &plan.group.namespace, name: DEFAULT_GROUP_NAME };
+        problems.extend(context.cache.index.read(|view| find_webhook_cycles(view, &name, group)));
+    } else if plan.existing.is_none() {
+        return Ok(());
+    } else if !context.cache.index.read(has_pair_keys) {
+        problems.push(NO_PAIR_KEYS.to_owned());
+    }
     if !problems.is_empty() {
         publish_problems(context, namespace, &NOT_PROTECTED, &problems).await;
         return Ok(());
     }
     let names = BTreeSet::from([name.clone()]);
     if plan.existing.is_none() {
-        let home = context.cache.namespace(operator_namespace);
-        let uid = home.and_then(|home| home.uid()).unwrap_or_default();
-        let classes = Api::<StorageClass>::all(context.client.clone());
-        let classes = classes.list(&ListParams::default()).await;
-        let classes = classes.api_context(|| "list StorageClasses".to_owned())?;
-        let has_class = namespace_protection::has_default_storage_class(&classes.items);
-        if !has_class {
-            tracing::info!("{}", namespace_protection::EMPTY_DIR_NOTE);
-        }
-        let [group, association] = plan.build_group_manifests(&names, has_class, &uid);
-        // Create the SecurityAssociation only if it is missing. An earlier attempt may have created
-        // it and then failed.
-        if context.cache.associations.get(operator_namespace, DEFAULT_GROUP_NAME).is_none() {
-            create_resource::<SecurityAssociation>(context, association).await?;
-        }
-        create_resource::<GetVpnGroup>(context, group).await?;
+        create_group(context, &plan, &names).await?;
     }
     patch_group(context, plan.build_allow_namespaces_patch(&names)).await?;
-    match create_resource::<GroupMember>(context, plan.build_group_member_manifest(&name)).await {
+    let mut member = plan.build_group_member_manifest(&name);
+    if is_covered {
+        member["metadata"]["annotations"] = json!({ COVERED_ANNOTATION: "true" });
+    }
+    match create_resource::<GroupMember>(context, member).await {
         // Ignore a 409 (AlreadyExists) error. The previous reconcile created the GroupMember, and
         // the cache is stale.
         Err(Error::Kubernetes { source: kube::Error::Api(status), .. }) if status.code == 409 => {
@@ -165,70 +228,19 @@ async fn publish_problems(
 
 /// Reports the webhook cycles of namespaces in which a GroupMember selects all pods. A webhook may
 /// be registered after its namespace was protected.
-pub(super) async fn report_webhook_cycles(context: Context) {
-    let Some(namespaces) = &context.cache.namespaces else {
-        return;
-    };
-    loop {
-        tokio::time::sleep(RESYNC_INTERVAL).await;
-        let mut members = context.cache.members.all();
-        members.retain(|it| it.spec.pod_selector == Some(Default::default()));
-        if members.is_empty() {
-            continue;
-        }
-        let webhooks = list_required_webhooks(&context).await;
-        let webhooks = webhooks.unwrap_or_else(|error| {
-            tracing::warn!(%error, "cannot check for webhook cycles; retrying");
-            RequiredWebhooks::default()
-        });
-        for member in members {
-            let name = member.namespace().unwrap_or_default();
-            let group = GroupKey::from_member(&member);
-            let cycles =
-                find_webhook_cycles(&context, &webhooks, &name, (group.namespace, group.name));
-            if let Some(namespace) = namespaces.get_cluster_scoped(&name)
-                && labels::is_injection_enabled(namespace.labels())
-                && !cycles.is_empty()
-            {
-                publish_problems(&context, &namespace, &WEBHOOK_CYCLE, &cycles).await;
-            }
+async fn report_webhook_cycles(context: &Context) {
+    for member in context.cache.members.list(|it| it.spec.pod_selector == Some(Default::default()))
+    {
+        let name = member.namespace().unwrap_or_default();
+        let group = GroupKey::from_member(&member);
+        let cycles = context.cache.index.read(|view| find_webhook_cycles(view, &name, group));
+        if let Some(namespace) = context.cache.namespace(&name)
+            && labels::is_injection_enabled(namespace.labels())
+            && !cycles.is_empty()
+        {
+            publish_problems(context, &namespace, &WEBHOOK_CYCLE, &cycles).await;
         }
     }
-}
-
-async fn list_required_webhooks(context: &Context) -> Result<RequiredWebhooks, Error> {
-    let client = &context.client;
-    let all = ListParams::default();
-    let listed = async {
-        let mutating = Api::all(client.clone()).list(&all).await?;
-        let validating = Api::all(client.clone()).list(&all).await?;
-        Ok(RequiredWebhooks::new(mutating.items, validating.items))
-    };
-    match listed.await {
-        // Roles that users wrote for an earlier release lack this permission.
-        Err(kube::Error::Api(status)) if status.code == 403 => Ok(RequiredWebhooks::default()),
-        result => result.api_context(|| "list admission webhooks".to_owned()),
-    }
-}
-
-fn find_webhook_cycles(
-    context: &Context,
-    webhooks: &RequiredWebhooks,
-    namespace: &str,
-    (group_namespace, group): (&str, &str),
-) -> Vec<String> {
-    let find = |name: &str| context.cache.namespaces.as_ref()?.get_cluster_scoped(name);
-    let Some((operator_namespace, group_namespace)) =
-        find(&context.arguments.namespace).zip(find(group_namespace))
-    else {
-        return Vec::new();
-    };
-    let control_plane = ControlPlane {
-        operator_namespace: &operator_namespace.metadata,
-        group_namespace: &group_namespace.metadata,
-        group,
-    };
-    webhooks.find_cycles(namespace, control_plane)
 }
 
 /// Removes a deleted namespace from the default group's `allowedNamespaces`. Otherwise a recreated
@@ -249,9 +261,7 @@ fn groups_api(context: &Context) -> Api<GetVpnGroup> {
 async fn patch_group(context: &Context, patch: Option<Value>) -> Result<(), Error> {
     let Some(patch) = patch else { return Ok(()) };
     let patched = kube_requests::merge_patch(&groups_api(context), DEFAULT_GROUP_NAME, patch).await;
-    patched
-        .map(drop)
-        .api_context(|| format!("change `allowedNamespaces` of group {DEFAULT_GROUP_NAME}"))
+    patched.map(drop).api_context(|| format!("change group {DEFAULT_GROUP_NAME}"))
 }
 
 async fn create_resource<K: NamespacedResource + Serialize>(

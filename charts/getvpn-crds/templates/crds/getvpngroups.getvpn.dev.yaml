@@ -399,6 +399,21 @@ spec:
                 - fieldPath: .addresses
                   message: "`addresses` or `hostnames` must be set when `mode` is 'PreSharedKey', and `hostnames` may not be set otherwise"
                   rule: "self.mode == 'PreSharedKey' ? has(self.addresses) || has(self.hostnames) : !has(self.hostnames)"
+              clusterNetworks:
+                description: |-
+                  Networks that never count as public for `outgoingPlaintext: AllowPublic`. List the pod
+                  networks if the nodes have no `podCIDR` or a public one, and any ranges from which nodes and
+                  load balancers get public addresses. `site.networks` count too.
+                items:
+                  maxLength: 43
+                  minLength: 1
+                  type: string
+                  x-kubernetes-validations:
+                  - message: must be a CIDR without host bits, for example '10.0.0.0/8'
+                    rule: isCIDR(self) && cidr(self) in [cidr(self).masked()]
+                maxItems: 64
+                type: array
+                x-kubernetes-list-type: atomic
               description:
                 description: Free-form description of the group.
                 maxLength: 256
@@ -1121,6 +1136,26 @@ spec:
                     type: array
                     x-kubernetes-list-type: atomic
                 type: object
+              minimum:
+                description: |-
+                  The least that every GroupMember must enforce. It takes effect in each as if that had the
+                  same fields.
+                properties:
+                  outgoingPlaintext:
+                    description: "As in a GroupMember: `Allow`, `AllowPublic` or `Deny`. It applies only to pods."
+                    enum:
+                    - Allow
+                    - AllowPublic
+                    - Deny
+                    type: string
+                  outsiders:
+                    description: "As in a GroupMember: `Allow` or `Deny`."
+                    enum:
+                    - Allow
+                    - Deny
+                    type: string
+                type: object
+                x-kubernetes-map-type: atomic
               multicastDelivery:
                 default: Multicast
                 description: |-
@@ -2113,6 +2148,19 @@ spec:
                     format: date-time
                     type: string
                 type: object
+              knownPodFamilies:
+                description: |-
+                  The IP families whose pod networks are known. `outgoingPlaintext: AllowPublic` allows public
+                  addresses only in these.
+                items:
+                  description: A version of IP.
+                  enum:
+                  - IPv4
+                  - IPv6
+                  type: string
+                maxItems: 2
+                type: array
+                x-kubernetes-list-type: atomic
               lastHandledRekeyRequest:
                 description: |-
                   The last `getvpn.dev/rekey-requested-at` annotation value that the operator acted on. Long
@@ -2668,6 +2716,30 @@ spec:
                 - bits
                 - fingerprint
                 type: object
+              skippedNamespaces:
+                description: |-
+                  The namespaces that the chart's `protect` values cover, but that the operator leaves alone
+                  until they are excepted or labelled. The condition Degraded and `health` report them.
+                items:
+                  description: A namespace that the operator does not protect by itself.
+                  properties:
+                    name:
+                      description: The name of the namespace.
+                      maxLength: 63
+                      type: string
+                    reason:
+                      description: >-
+                        What the operator has found there, such as "serves the admission webhook
+                        `example`".
+                      maxLength: 512
+                      type: string
+                  required:
+                  - name
+                  - reason
+                  type: object
+                maxItems: 1000
+                type: array
+                x-kubernetes-list-type: atomic
             type: object
         required:
         - spec

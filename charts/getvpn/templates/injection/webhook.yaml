@@ -54,6 +54,12 @@ webhooks:
     matchConditions:
       - name: not-of-the-cluster
         expression: "!request.namespace.startsWith('kube-')"
+      {{- if include "getvpn.coveredPatterns" $ }}
+      # Such a pod can never be a member, and may be what the operator needs in order to start.
+      - name: not-on-the-host-network
+        expression: >-
+          !object.spec.?hostNetwork.orValue(false) || !{{ include "getvpn.isCovered" (list $ "request.namespace") }}
+      {{- end }}
     failurePolicy: {{ $.Values.injection.failurePolicy }}
     matchPolicy: Equivalent
     reinvocationPolicy: IfNeeded

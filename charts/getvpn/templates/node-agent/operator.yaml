@@ -48,15 +48,7 @@ spec:
       expression: request.userInfo.username == '{{ printf "system:serviceaccount:%s:%s" .Release.Namespace (include "getvpn.serviceAccountName" .) }}'
   variables:
     {{- range $field := list "labels" "annotations" }}
-    - name: {{ $field }}Before
-      expression: "has(oldObject.metadata.{{ $field }}) ? oldObject.metadata.{{ $field }} : {}"
-    - name: {{ $field }}After
-      expression: "has(object.metadata.{{ $field }}) ? object.metadata.{{ $field }} : {}"
-    - name: {{ $field }}Changed
-      expression: >-
-        variables.{{ $field }}Before.filter(it, !(it in variables.{{ $field }}After))
-        + variables.{{ $field }}After.filter(it, !(it in variables.{{ $field }}Before)
-        || variables.{{ $field }}Before[it] != variables.{{ $field }}After[it])
+    {{- include "getvpn.changedKeys" (list $field (print "metadata." $field)) | trim | nindent 4 }}
     {{- end }}
   validations:
     - expression: >-

@@ -87,6 +87,22 @@ spec:
             {{- if eq (.Values.defaultKeying | default "") "Pairs" }}
             - --pair-keys=enabled
             {{- end }}
+            {{- with include "getvpn.exceptedPatterns" . }}
+            - --protect-except={{ . }}
+            {{- end }}
+            {{- if include "getvpn.coveredPatterns" . }}
+            - --protect-namespace={{ include "getvpn.coveredPatterns" . }}
+            - --protect-binding={{ include "getvpn.coverageBinding" . }}
+            {{- with .Values.protect.outsiders }}
+            - --protect-outsiders={{ . }}
+            {{- end }}
+            {{- with .Values.protect.outgoingPlaintext }}
+            - --protect-outgoing-plaintext={{ . }}
+            {{- end }}
+            {{- with .Values.protect.clusterNetworks }}
+            - {{ printf "--protect-cluster-network=%s" (join "," .) | quote }}
+            {{- end }}
+            {{- end }}
             - --webhook={{ eq .Values.injection.mode "Webhook" | ternary "enabled" "disabled" }}
             - --webhook-listen=[::]:{{ .Values.ports.webhook }}
             {{- if .Values.injection.clientAuthorityConfigMap }}

@@ -83,3 +83,19 @@ pub enum NamespacesFrom {
     /// Every namespace.
     All,
 }
+
+/// A namespace that the operator does not protect by itself.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, KubeSchema)]
+#[non_exhaustive]
+pub struct SkippedNamespace {
+    /// The name of the namespace.
+    #[schemars(length(max = 63))]
+    pub name: String,
+    /// What the operator has found there, such as "serves the admission webhook `example`".
+    #[schemars(length(max = 512))]
+    pub reason: String,
+}
+
+constructors! {
+    SkippedNamespace(name: impl Into<String>, reason: impl Into<String>) {}
+}

@@ -64,6 +64,12 @@ pub struct GetVpnGroupStatus {
     /// The default of `spec.ipBlocks`. The operator detects it once, and never changes it.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub ip_blocks: Option<IpBlockMatching>,
+    /// The IP families whose pod networks are known. `outgoingPlaintext: AllowPublic` allows public
+    /// addresses only in these.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    #[schemars(length(max = 2))]
+    #[x_kube(merge_strategy = ListMerge::Atomic)]
+    pub known_pod_families: Vec<crate::v1alpha1::IpFamily>,
     /// The state of each link to another cluster.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     #[schemars(length(max = 14))]
@@ -94,6 +100,12 @@ pub struct GetVpnGroupStatus {
     #[schemars(length(max = 5000), inner(length(max = 63)))]
     #[x_kube(merge_strategy = ListMerge::Atomic)]
     pub encrypted_namespaces: Vec<String>,
+    /// The namespaces that the chart's `protect` values cover, but that the operator leaves alone
+    /// until they are excepted or labelled. The condition Degraded and `health` report them.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    #[schemars(length(max = 1000))]
+    #[x_kube(merge_strategy = ListMerge::Atomic)]
+    pub skipped_namespaces: Vec<super::SkippedNamespace>,
     /// The namespaces that enforce encryption, and since when.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     #[schemars(length(max = 1000))]

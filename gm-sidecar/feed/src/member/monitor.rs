@@ -9,6 +9,7 @@ use crds::feed::{
     TrafficReport, Treatment,
 };
 use crds::member_config::network_policies::NetworkPolicies;
+use crds::plaintext::OutgoingPlaintext;
 use ipnet::IpNet;
 
 use super::MemberFeed;
@@ -27,8 +28,10 @@ pub struct Observation {
     /// The flows whose requests are plaintext, each with its idle time in seconds.
     pub flows: Vec<(Flow, u32)>,
     pub seconds_since_overflow: Option<u32>,
+    pub seconds_since_outbound_overflow: Option<u32>,
     /// What the kernel enforces.
     pub denies_outsiders: bool,
+    pub outgoing_plaintext: OutgoingPlaintext,
     pub networks: BTreeMap<IpNet, MigrationStep>,
     /// The members whose plaintext was recently dropped.
     pub plaintext_senders: BTreeSet<IpAddr>,
@@ -209,6 +212,7 @@ impl MemberFeed {
         let observed = now.duration_since(*self.monitor.observes_since.get_or_insert(now));
         seen.drops.truncate(if self.is_migrating() { TrafficReport::MAX_SAMPLES } else { 0 });
         let mut report = TrafficReport {
+            plaintext: Some(self.report_plaintext(&seen)),
             observed_seconds: u32::try_from(observed.as_secs()).unwrap_or(u32::MAX),
             seconds_since_overflow: seen.seconds_since_overflow,
             denies_outsiders: seen.denies_outsiders,

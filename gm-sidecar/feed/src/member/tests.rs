@@ -2,9 +2,12 @@ use std::net::Ipv4Addr;
 
 use crds::feed::MigrationStep::{Bidirectional, InboundOnly, InboundOptional};
 use crds::feed::{
-    Endpoint, FORMER_MEMBER_TIMEOUT, Frontend, PortMapping, SubscribedGroup, TopologyHints, Update,
+    Endpoint, ExposureReason, FORMER_MEMBER_TIMEOUT, Flow, FlowDirection, Frontend, PortMapping,
+    SubscribedGroup, TopologyHints, Update,
 };
+use crds::member_config::{FlowEntry, Ports};
 use crds::pair_keys::{Owner, PeerKey, PublicKey};
+use crds::plaintext::{OutgoingPlaintext, PlaintextLimit};
 use crds::services::{EndpointState, ServiceProtocol};
 
 use super::*;
@@ -338,5 +341,41 @@ fn a_saved_snapshot_is_the_state_that_the_updates_describe() {
     for change in changes {
         member.change(change);
         assert!(member.feed.to_snapshot(GROUP).as_ref() == Some(&member.state));
+    }
+}
+
+#[test]
+fn a_rehearsal_reports_the_flows_that_would_still_be_plaintext() {
+    use ExposureReason::{Exception, Migrating, Outsider};
+
+    const OUTSIDER: IpAddr = IpAddr::V4(Ipv4Addr::new(10, 1, 0, 9));
+    const PUBLIC: IpAddr = IpAddr::V4(Ipv4Addr::new(203, 0, 113, 1));
+    let unchanged: Change = |_| ();
+    let rows: [(_, _, _, _, Change, _); 9] = [
+        (Outsider, OUTSIDER, 80, 0, unchanged, true),
+        (Outsider, OUTSIDER, 80, 300, unchanged, false),
+        (Outsider, OUTSIDER, 5432, 0, unchanged, false),
+        (Exception, OUTSIDER, 53, 0, unchanged, false),
+        (Outsider, PUBLIC, 80, 0, unchanged, false),
+        (Outsider, PUBLIC, 80, 0, |state| state.internal = [PUBLIC].into(), true),
+        // The peer has joined and migrated since.
+        (Outsider, PEER, 80, 20, unchanged, false),
+        (Migrating, PEER, 80, 20, unchanged, false),
+        (Migrating, PEER, 80, 20, |state| state.steps = [(PEER, InboundOptional)].into(), true),
+    ];
+    for (row, (reason, peer, port, idle, change, is_blocked)) in rows.into_iter().enumerate() {
+        let mut member = Member::start(None, |_| ());
+        member.change(change);
+        let mut settings = member.feed.settings().cloned().expect("settings");
+        let limit = settings.plaintext_limit.insert(PlaintextLimit::default());
+        limit.desired = OutgoingPlaintext::AllowPublic;
+        limit.public_networks = vec![PUBLIC.into()];
+        let destination_ports = vec![Ports(5432..=5432)];
+        limit.exceptions = vec![FlowEntry { destination_ports, ..FlowEntry::new() }];
+        member.feed.set_settings(Some(settings), member.now);
+        let flow = Flow::new(reason, FlowDirection::Outbound, peer, 6, port);
+        let seen = Observation { flows: vec![(flow, idle)], ..Observation::default() };
+        let blocked = member.feed.report_plaintext(&seen).blocked;
+        assert_eq!(blocked, Vec::from_iter(is_blocked.then_some(flow)), "row {row}");
     }
 }

@@ -14,7 +14,7 @@ use gm_feed::{HELLO_PORT, Peer};
 use ipnet::IpNet;
 
 use super::matches::{IPV6_LINK_LOCAL, IPV6_MULTICAST, is_nd_or_mld, network_list};
-use super::{Elements, Rules};
+use super::{Elements, Rules, plaintext_limit};
 use crate::layout::{ENCRYPTED_FLOW, Mark, NEW_OWNER_FLOW, RELAYED_FLOW, TableId};
 use crate::nft::End::{Destination, Source};
 use crate::nft::SetOperation::Update;
@@ -205,6 +205,9 @@ fn to_member(rules: &Rules, family: Family, is_roster: bool) -> Vec<Rule> {
     }
     // Nearly all packets match this rule, so it comes first unless peers must be recorded.
     chain.insert(if step >= Bidirectional { 0 } else { chain.len() }, mark_encrypted_flow());
+    if is_roster {
+        chain.extend(plaintext_limit::mark_responses(rules));
+    }
     // Migrations do not wait for a host without a feed, so a member may encrypt by now.
     let keep_plain = || rule![hosts.is_stale.then(|| CT_STATE.is_not(NEW)), Return];
     let sends_plain = || daddr(family).is(set("sends_plain", family));

@@ -15,7 +15,7 @@ use gm_feed::{HELLO_PORT, LEARNED_MEMBER_TIMEOUT, Peer};
 use ipnet::IpNet;
 
 use super::matches::{ESP_PORT, match_address, match_selector};
-use super::{Elements, Rules, announcements, masqueraded_connections, peers};
+use super::{Elements, Rules, announcements, masqueraded_connections, peers, plaintext_limit};
 use crate::layout::{ENCRYPTED_FLOW, Mark, NEW_OWNER_FLOW, RELAYED_FLOW, TableId};
 use crate::nft::End::{Destination, Source};
 use crate::nft::SetOperation::Update;
@@ -71,8 +71,9 @@ pub(super) fn build(table: &mut Table, rules: &Rules) {
         rule![UDP_DPORT.is(ESP_PORT), Accept],
         rule![L4PROTO.is(ESP), Accept],
         rules.skip_unprotected(Side::Input),
-        rule![goto("mark_inbound")],
     ]);
+    inbound.extend(plaintext_limit::forget_encrypted_caller(rules));
+    inbound.push(rule![goto("mark_inbound")]);
     table.add_base_chain("inbound", Hook::ROSTER_IN, inbound);
     announcements::add_chains(table, rules);
     add_translated_flows_chain(table, rules);
@@ -155,6 +156,7 @@ fn build_decrypted_rules(rules: &Rules) -> Vec<Rule> {
     let remember = || rule![goto("remember_flow")];
     let mut chain = vec![rule![UDP_DPORT.is(HELLO_PORT), goto("hello")]];
     chain.extend(rules.check_announcements());
+    chain.extend(plaintext_limit::remember_encrypted_caller(rules));
     for family in FAMILIES {
         chain.push(rule![is_from_member(family), remember()]);
         chain.extend(hosts.network_rule(family, Source, ..=InboundOnly, rule![Accept]));

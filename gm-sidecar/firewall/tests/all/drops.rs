@@ -2,6 +2,7 @@
 
 use std::collections::BTreeSet;
 
+use crds::plaintext::OutgoingPlaintext;
 use gm_core::member::TrafficPlan;
 use gm_firewall::layout::TableId;
 use gm_firewall::nft::Statement;
@@ -9,12 +10,13 @@ use gm_firewall::rules::drops::identify_set;
 use gm_firewall::rules::open_connections::build_pause_table;
 use gm_firewall::{Reason, Rules};
 
-use crate::members::{gateway, pod};
+use crate::members::{gateway, plaintext_limit, pod};
 
 #[test]
 fn no_rule_drops_a_packet_without_counting_it() {
     let mut strict = pod();
     strict.pod.denies_outsiders = true;
+    strict.pod.plaintext_limit = plaintext_limit(OutgoingPlaintext::Deny);
     strict.has_dnat = true;
     let closed = Rules { plan: TrafficPlan::for_unregistered_member(true, Vec::new()), ..pod() };
     let tables = [strict, closed, gateway()].map(|rules| TableId::ALL.map(|id| rules.build(id)));

@@ -8,16 +8,20 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::fmt::Write as _;
 
 use crds::feed::MigrationStep::{self, InboundOnly, InboundOptional, Strict};
+use crds::plaintext::OutgoingPlaintext;
 use gm_core::member::TrafficPlan;
 use gm_firewall::Rules;
 use gm_firewall::layout::TableId;
 use gm_firewall::nft::Table;
 
-use crate::members::{between, gateway, host, pod, to_port};
+use crate::members::{between, gateway, host, plaintext_limit, pod, to_port};
 
 fn set_step(rules: &mut Rules, step: MigrationStep) {
     rules.pod.step = step;
     rules.pod.denies_outsiders = step == Strict;
+    if step == Strict && rules.firewall.is_pod {
+        rules.pod.plaintext_limit = plaintext_limit(OutgoingPlaintext::AllowPublic);
+    }
     rules.pod.hosts.networks.values_mut().for_each(|other| *other = step);
 }
 

@@ -5,5 +5,6 @@ mod drops;
 mod filters;
 mod golden;
 mod members;
+mod plaintext_limit;
 mod roster;
 mod traced;

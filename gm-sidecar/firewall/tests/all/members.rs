@@ -2,6 +2,7 @@
 
 use crds::announcements::{AnnouncementSettings, AnnouncementStep};
 use crds::feed::MigrationStep::Bidirectional;
+use crds::plaintext::{OutgoingPlaintext, PlaintextLimit};
 use crds::policy::MEMBERS;
 use crds::services::ServiceProtocol;
 use gm_core::ip::Family;
@@ -78,6 +79,16 @@ pub(crate) fn pod() -> Rules {
     rules.pod.network_policies =
         Some(std::sync::Arc::new(serde_json::from_str(policies).expect("policies")));
     rules
+}
+
+/// Returns a limit with one exception, in a cluster whose pods have public addresses.
+pub(crate) fn plaintext_limit(enforced: OutgoingPlaintext) -> Option<PlaintextLimit> {
+    let limit = serde_json::json!({
+        "enforced": enforced, "desired": enforced,
+        "publicNetworks": ["0.0.0.0/0"], "internalNetworks": ["10.0.0.0/8", "203.0.113.0/24"],
+        "exceptions": [{ "protocol": "UDP", "destination": "10.5.0.1/32", "destinationPorts": ["53"] }],
+    });
+    Some(serde_json::from_value(limit).expect("a limit"))
 }
 
 pub(crate) fn host(name: &str) -> Rules {

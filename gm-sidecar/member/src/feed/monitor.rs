@@ -9,7 +9,7 @@ use std::time::Duration;
 use crds::feed::{FlowDirection, MigrationStep, TrafficReport, Verdict};
 use gm_core::recent_drops::DroppedPackets;
 use gm_feed::{LARGE_PROBE, MemberFeed, Observation};
-use gm_firewall::roster_sets::{RosterSets, select_exposed};
+use gm_firewall::roster_sets::{RosterSets, observe_plaintext};
 use gm_firewall::rules::flow_sets::FlowSet;
 use runtime::{clock, lock};
 use tokio::time::MissedTickBehavior;
@@ -183,7 +183,6 @@ impl Feed {
         state.feed.observe_paths(&counters, |peer| heard.contains(peer), can_respond, now);
         let counters = state.count_traffic(running, counters, &drops, now);
         drop(state);
-        let (flows, seconds_since_overflow) = select_exposed(&counters);
         let list_drops = |direction, window| {
             let is_recent = |flow: &&DroppedPackets| {
                 flow.direction == direction && now < flow.last_seen + window
@@ -192,13 +191,11 @@ impl Feed {
         };
         Ok(Observation {
             is_ready,
-            flows,
-            seconds_since_overflow,
-            denies_outsiders: rules.pod.denies_outsiders,
             networks: rules.pod.hosts.networks.clone(),
             plaintext_senders,
             drops: list_drops(FlowDirection::Outbound, ACTIVE_DROP_WINDOW),
             refused: list_drops(FlowDirection::Inbound, REFUSED_FLOW_WINDOW),
+            ..observe_plaintext(&rules, &counters)
         })
     }
 }

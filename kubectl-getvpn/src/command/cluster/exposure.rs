@@ -8,13 +8,17 @@ use crds::v1alpha1::{Edge, ExposureReason, ExposureStatus, FlowDirection, GroupM
 use kube::ResourceExt;
 use kube::api::ListParams;
 use operator_core::objects::list_utils::sorted_unique;
-use serde_json::json;
+use operator_core::resources::group_sharing::GroupKey;
+use operator_core::resources::strictness::build_public_networks;
+use serde_json::{Value, json};
 
 use super::ClusterSession;
 use crate::cli::OutputFormat;
 use crate::cluster::addresses::namespaced_name;
-use crate::cluster::exposure::{PeerIndex, UnencryptedFlowRow, build_bypass_entries};
+use crate::cluster::exposure::exceptions::{build_bypass_entries, build_outgoing_spec};
+use crate::cluster::exposure::{PeerIndex, UnencryptedFlowRow};
 use crate::cluster::hosts::{list_hosts, list_nodes};
+use crate::cluster::resources::get_group;
 use crate::cluster::table::{align_columns, format_age, render_structured};
 use crate::command::CommandError;
 use crate::report::traffic::{describe_reason, format_port};
@@ -33,13 +37,25 @@ impl ClusterSession {
         for member in &members {
             let status = member.status.as_ref().and_then(|it| it.exposure.as_ref());
             let mut rows = status.map(|it| peers.aggregate_flows(&it.flows)).unwrap_or_default();
+            let is_for_pods = member.spec.host.is_none();
+            let outgoing: Vec<_> = rows
+                .extract_if(.., |row| if_strict && is_for_pods && row.is_outgoing_plaintext())
+                .collect();
             rows.retain(|it| !if_strict || it.is_inbound_from_non_member());
+            let outgoing_spec = self.propose_limit(member, &outgoing).await;
             let exceptions = if if_strict { build_bypass_entries(&rows) } else { BTreeMap::new() };
             let mut page = format!(
                 "GroupMember {}: {}\n",
                 namespaced_name(member),
                 describe_monitoring_coverage(status)
             );
+            if !outgoing.is_empty() {
+                page += "\n`outgoingPlaintext: Deny` drops these flows:\n\n";
+                page += &render_flow_table(&outgoing, &[], true);
+                page += "\nTo forbid all other outgoing plaintext, merge this into the GroupMember's `spec`:\n\n";
+                page += &render_structured(OutputFormat::Yaml, &outgoing_spec);
+                page += "\n`outsiders: Deny` refuses these flows:\n\n";
+            }
             if status.is_some() {
                 let traffic = member.status.as_ref().and_then(|it| it.traffic.as_ref());
                 page += &render_flow_table(&rows, traffic.map_or(&[], |it| &it.edges), if_strict);
@@ -48,7 +64,9 @@ impl ClusterSession {
                 page += "\nTo allow these flows, add this to its `spec`:\n\n";
                 page += &render_structured(OutputFormat::Yaml, &exceptions);
             }
-            let unselectable = rows.iter().filter(|it| if_strict && it.is_unselectable_pod());
+            let lasting = outgoing.iter().filter(|row| row.reason != ExposureReason::Migrating);
+            let unselectable =
+                rows.iter().chain(lasting).filter(|it| if_strict && it.is_unselectable_pod());
             let unselectable = sorted_unique(unselectable.map(|it| it.peer.as_str())).join(", ");
             if !unselectable.is_empty() {
                 page += &format!(
@@ -66,6 +84,10 @@ impl ClusterSession {
             ] {
                 object[field] = value;
             }
+            if if_strict && is_for_pods {
+                object["outgoingFlows"] = json!(outgoing);
+                object["outgoingExceptions"] = json!(outgoing_spec);
+            }
             objects.push(object);
         }
         try_print!(
@@ -77,6 +99,22 @@ impl ClusterSession {
             }
         );
         Ok(ExitCode::SUCCESS)
+    }
+
+    async fn propose_limit(
+        &self,
+        member: &GroupMember,
+        rows: &[UnencryptedFlowRow],
+    ) -> BTreeMap<&'static str, Value> {
+        let key = GroupKey::from_member(member);
+        // A tenant may not read the group. The rehearsal then names what this misses.
+        let group = if rows.is_empty() {
+            None
+        } else {
+            get_group(&self.connection.with_namespace(key.namespace), key.name).await.ok()
+        };
+        let networks = build_public_networks(&Vec::from_iter(&group));
+        build_outgoing_spec(rows, |address| networks.may_be_public(address))
     }
 
     /// Builds an index from IP address to pod, Service or node name. Objects that cannot be listed
@@ -148,7 +186,11 @@ fn render_flow_table(rows: &[UnencryptedFlowRow], edges: &[Edge], if_strict: boo
             row.peer.clone(),
             format!("{direction} {port}"),
             format_age(&row.last_seen_time),
-            describe_reason(treatment, &exceptions.collect()),
+            if (row.direction, row.reason) == (FlowDirection::Outbound, ExposureReason::Refused) {
+                "dropped: would not be encrypted".to_owned()
+            } else {
+                describe_reason(treatment, &exceptions.collect())
+            },
         ]
     };
     let headings = ["WORKLOAD", "PEER", "PORT", "LAST-SEEN", "REASON"].map(str::to_owned).to_vec();

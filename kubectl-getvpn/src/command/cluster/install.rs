@@ -1,5 +1,7 @@
 //! The `install` command: runs `preflight`, and then Helm with the values that suit the cluster.
 
+mod protect_all;
+
 use std::process::ExitCode;
 
 use crds::node_member::ROLE;
@@ -51,7 +53,13 @@ impl ClusterSession {
 
         let mut report = preflight::check(&self.read_cluster_state(&[]).await?);
         let is_new = existing.is_none();
-        let mut values = choose_values(&mut report, existing, arguments.placement)?;
+        if arguments.protect_all && arguments.placement == Some(Placement::Sidecar) {
+            return Err(CommandError::usage_error(
+                "--protect-all needs node agents; leave out `--placement sidecar`",
+            ));
+        }
+        let placement = arguments.placement.or(arguments.protect_all.then_some(Placement::Node));
+        let mut values = choose_values(&mut report, existing, placement)?;
         if is_new {
             values["defaultKeying"] = json!(Keying::Pairs);
             values["groupNamespaces"] = json!(list_group_namespaces(&system).await?);
@@ -59,6 +67,9 @@ impl ClusterSession {
         runtime::print_error!("{report}");
         if !report.passed {
             return Ok(exit_code_for_checks(false));
+        }
+        if arguments.protect_all {
+            protect_all::add_values(&system, &arguments.except, &mut values).await?;
         }
         let Some(chart) = chart.filter(|_| !arguments.dry_run) else {
             let format = Some(self.output).filter(|format| format.is_structured());
@@ -90,6 +101,11 @@ impl ClusterSession {
             return Ok(ExitCode::FAILURE);
         }
         try_println!("getvpn is installed in namespace {}.", system.namespace);
+        if arguments.protect_all {
+            try_println!(
+                "The operator now encrypts the namespaces. `kubectl getvpn migration -A` shows the progress."
+            );
+        }
         Ok(ExitCode::SUCCESS)
     }
 }

@@ -7,6 +7,7 @@ use k8s_openapi::api::core::v1::{Container, Namespace, Pod, PodSpec};
 use kube::api::{ListParams, PostParams};
 use kube::{Api, Resource, ResourceExt};
 use operator_core::objects::labels::POD_SECURITY_ENFORCE_LABEL;
+use operator_core::pods::namespace_protection::cold_start::is_platform_namespace;
 use serde::de::DeserializeOwned;
 
 use super::ClusterSession;
@@ -14,7 +15,6 @@ use crate::cluster::connection::list_valid;
 use crate::cluster::error::{ClusterError, is_forbidden};
 use crate::cluster::installation::{Installation, scan_plugin_policies};
 use crate::cluster::preflight::{self, ClusterState, NETWORK_CONFIG_MAPS};
-use crate::cluster::protect_preflight::is_platform_namespace;
 use crate::cluster::protect_preflight::{find_plugin_policies, get_namespace};
 use crate::cluster::table::render_structured;
 use crate::command::{CommandError, exit_code_for_checks};

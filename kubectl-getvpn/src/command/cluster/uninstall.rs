@@ -11,6 +11,7 @@ use crds::node_member::{NEEDED_ANNOTATION, NODE_LABEL};
 use k8s_openapi::api::core::v1::{Namespace, Node, Pod, Secret};
 use kube::{Api, ResourceExt};
 use operator_core::objects::list_utils::{counted, join, join_truncated, sorted_unique};
+use operator_core::pods::namespace_protection::coverage::UNLABELLED_POLICY;
 use operator_core::resources::deletion::ALLOW_DELETION_ANNOTATION;
 use operator_core::resources::group_member::pods::runs_sidecar_member;
 use runtime::{clock, print_error};
@@ -126,6 +127,13 @@ impl Uninstall {
         self.found.keys.iter().filter(|_| self.deletes_keys)
     }
 
+    fn list_coverage_bindings(&self) -> impl Iterator<Item = &Object> {
+        self.found.parts.iter().filter(|part| {
+            part.resource.kind == "ValidatingAdmissionPolicyBinding"
+                && part.name().starts_with(UNLABELLED_POLICY)
+        })
+    }
+
     fn deletes_namespace(&self) -> bool {
         let holds_keys = |key: &Object| key.namespace() == self.system().namespace;
         self.found.is_namespace_dedicated
@@ -215,6 +223,10 @@ impl Uninstall {
     /// Returns `false` on timeout.
     async fn run(&self, deadline: Instant) -> Result<bool, CommandError> {
         let system = self.system();
+        // Without this binding, the operator labels no namespace and creates no group by itself.
+        for binding in self.list_coverage_bindings() {
+            binding.delete(system).await?;
+        }
         if let Some(unprotect) = &self.unprotect {
             if !unprotect.run(system, deadline).await? {
                 return Ok(false);

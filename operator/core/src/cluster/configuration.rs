@@ -4,6 +4,7 @@ mod environment;
 mod host;
 mod membership;
 pub(super) mod network_policies;
+mod plaintext_limit;
 
 use std::collections::BTreeSet;
 use std::net::IpAddr;
@@ -137,14 +138,15 @@ pub fn build_for_pod(
 
     let settings = view.settings(namespace);
     let networks = networks_matched_by_rules(settings);
+    let plaintext_limit = plaintext_limit::build(view, &joined).map_err(NotReady::new)?;
     // Rules without a CIDR match only members, which neither DNS pods nor nodes are.
-    if !networks.is_empty() {
+    if !networks.is_empty() || plaintext_limit.is_some() {
         environment.dns_endpoints =
             find_dns_endpoints(view, |address| environment.dns_servers.contains(address))
                 .into_iter()
                 .filter(|(address, _)| {
-                    networks.iter().any(|network| network.contains(address))
-                        && !is_pod_address(view, *address)
+                    let is_matched = networks.iter().any(|network| network.contains(address));
+                    (is_matched || plaintext_limit.is_some()) && !is_pod_address(view, *address)
                 })
                 .take(MAX_NETWORKS_PER_FLOW)
                 .collect();
@@ -217,7 +219,10 @@ pub fn build_for_pod(
             is_migrating: members
                 .iter()
                 .any(|member| member.migration().is_some_and(|status| status.from.is_some())),
-            denies_outsiders: members.iter().any(|member| denies_non_members(member)),
+            denies_outsiders: joined
+                .iter()
+                .any(|(member, group)| denies_non_members(group, member)),
+            plaintext_limit,
             host: None,
             announcements: joined
                 .iter()

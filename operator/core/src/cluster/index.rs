@@ -20,12 +20,13 @@ use ipnet::IpNet;
 use k8s_openapi::api::core::v1::{Node, Pod, Service};
 use k8s_openapi::api::discovery::v1::EndpointSlice;
 use k8s_openapi::api::networking::v1::NetworkPolicy;
-use k8s_openapi::apimachinery::pkg::apis::meta::v1::ObjectMeta;
+use k8s_openapi::apimachinery::pkg::apis::meta::v1::{ObjectMeta, Time};
 
 use super::{Now, Options};
 use crate::link::site_state::Contact;
 use crate::migration::plugin_policies::PluginPolicies;
 use crate::objects::labels::{self, Labels};
+use crate::pods::namespace_protection::coverage::AdmissionScan;
 use crate::pods::node_context::node_source_addresses;
 use crate::pods::services::{DnatCandidateService, SERVICE_NAME_LABEL, cluster_ips_of_service};
 use crate::workload::Workload;
@@ -101,6 +102,12 @@ impl Object {
     }
 }
 
+#[derive(Debug, PartialEq)]
+pub struct NamespaceLifetime {
+    pub created: Option<Time>,
+    pub is_terminating: bool,
+}
+
 type ByName<T> = BTreeMap<String, T>;
 
 pub struct Index {
@@ -111,6 +118,7 @@ pub struct Index {
     namespaces: ByName<NamespaceIndex>,
     /// The labels of each Namespace object.
     namespace_labels: ByName<Arc<Labels>>,
+    namespace_lifetimes: ByName<Arc<NamespaceLifetime>>,
     nodes: ByName<Arc<Node>>,
     pods: PodIndexes,
     /// By the group's namespace and name.
@@ -121,6 +129,8 @@ pub struct Index {
     cluster_ips: BTreeMap<IpAddr, Arc<Service>>,
     reports: Reports,
     plugin_policies: Option<Arc<PluginPolicies>>,
+    /// Only the leader has it.
+    admission: Option<AdmissionScan>,
     service_networks: BTreeSet<IpNet>,
     /// By the name of a link's group. Only the leader has any.
     contacts: ByName<Arc<Contact>>,
@@ -212,6 +222,7 @@ impl Index {
             listed: BTreeSet::new(),
             namespaces: ByName::new(),
             namespace_labels: ByName::new(),
+            namespace_lifetimes: ByName::new(),
             nodes: ByName::new(),
             pods: PodIndexes::default(),
             participants: BTreeMap::new(),
@@ -220,6 +231,7 @@ impl Index {
             cluster_ips: BTreeMap::new(),
             reports: Reports::default(),
             plugin_policies: None,
+            admission: None,
             service_networks: BTreeSet::new(),
             contacts: ByName::new(),
             address_rules: Mutex::default(),
@@ -246,9 +258,7 @@ impl Index {
         match object {
             Object::Pod(pod) => self.set_pod(namespace, name, Some(Workload::from_pod(*pod)), now),
             Object::Node(node) => self.set_node(name, Some(normalize::node(*node))),
-            Object::Namespace(metadata) => {
-                self.set_labels(name, Some(metadata.labels.unwrap_or_default()))
-            }
+            Object::Namespace(metadata) => self.set_namespace(name, Some(*metadata)),
             Object::Group(group) => self.set_group(namespace, name, Some(*group)),
             Object::Association(new) => self.set_association(namespace, name, Some(*new)),
             Object::Member(member) => self.set_member(namespace, name, Some(*member)),
@@ -264,7 +274,7 @@ impl Index {
         match kind {
             ObjectKind::Pod => self.set_pod(namespace, name, None, now),
             ObjectKind::Node => self.set_node(name, None),
-            ObjectKind::Namespace => self.set_labels(name, None),
+            ObjectKind::Namespace => self.set_namespace(name, None),
             ObjectKind::Group => self.set_group(namespace, name, None),
             ObjectKind::Association => self.set_association(namespace, name, None),
             ObjectKind::Member => self.set_member(namespace, name, None),
@@ -311,6 +321,13 @@ impl Index {
         if self.plugin_policies.as_deref() != Some(&policies) {
             self.plugin_policies = Some(Arc::new(policies));
             self.counters.record_change(Key::PluginPolicies);
+        }
+    }
+
+    pub fn set_admission(&mut self, scan: AdmissionScan) {
+        if self.admission.as_ref() != Some(&scan) {
+            self.admission = Some(scan);
+            self.counters.record_change(Key::Admission);
         }
     }
 
@@ -395,8 +412,16 @@ impl Index {
         }
     }
 
-    fn set_labels(&mut self, namespace: &str, new: Option<Labels>) {
-        if replace(&mut self.namespace_labels, namespace, new).is_some() {
+    fn set_namespace(&mut self, namespace: &str, new: Option<ObjectMeta>) {
+        let lifetime = new.as_ref().map(|metadata| NamespaceLifetime {
+            created: metadata.creation_timestamp.clone(),
+            is_terminating: metadata.deletion_timestamp.is_some(),
+        });
+        if replace(&mut self.namespace_lifetimes, namespace, lifetime).is_some() {
+            self.counters.record_change(Key::NamespaceLifetime(namespace));
+        }
+        let labels = new.map(|metadata| metadata.labels.unwrap_or_default());
+        if replace(&mut self.namespace_labels, namespace, labels).is_some() {
             self.counters.record_change(Key::Namespace(namespace));
             self.counters.record_change(Key::AllNamespaces);
             self.refresh_resources(namespace);

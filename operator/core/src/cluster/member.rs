@@ -4,6 +4,7 @@ mod host;
 mod leaving;
 mod migration;
 mod paths;
+mod plaintext;
 mod traffic;
 
 use std::cell::LazyCell;
@@ -17,6 +18,7 @@ use k8s_openapi::apimachinery::pkg::apis::meta::v1::{ObjectMeta, Time};
 use k8s_openapi::jiff::SignedDuration;
 use kube::ResourceExt;
 
+use super::coverage;
 use super::groups::RegisteredMembers;
 use super::index::{Selection, View};
 use super::node_agents::{has_node_placement, list_agents};
@@ -28,6 +30,7 @@ use crate::member_status::{
     build_joining_pods_condition, compute_status_with_conditions, was_ready,
 };
 use crate::migration::build_released_condition;
+use crate::migration::plaintext::REASON_REHEARSING;
 use crate::objects::conditions::{
     CONDITION_READY, ConditionUpdate, find_condition, is_condition_true,
 };
@@ -41,6 +44,7 @@ use crate::resources::deletion::{admits_pods, should_leave};
 use crate::resources::group_member::{gateway, selector};
 use crate::resources::group_sharing::GroupKey;
 use crate::resources::pod_selection::is_gateway;
+use crate::resources::strictness::current_outgoing_plaintext;
 use crate::traffic::ledgers::Ledgers;
 use crate::traffic::verdict::MAX_STATUS_AGE_SECONDS;
 use crate::workload::{Kind, REASON_NODE_AGENT_UNAVAILABLE, REASON_NODE_NOT_READY, Workload};
@@ -54,7 +58,8 @@ const RESYNC_INTERVAL: Duration = Duration::from_secs(300);
 /// Interval for a status that has times or traffic, which age without any event.
 const FAST_RESYNC_INTERVAL: Duration = Duration::from_secs(60);
 
-/// Interval while probes are lost. A peer can fall silent, which causes no event.
+/// Interval while probes are lost, or a limit on plaintext is rehearsed. Neither silence nor the
+/// end of a rehearsal causes an event.
 const PATH_INTERVAL: Duration = Duration::from_secs(10);
 /// Interval while pods join or leave, which can wait for a delay or for others' traffic.
 const TRANSITION_INTERVAL: Duration = Duration::from_secs(2);
@@ -214,6 +219,14 @@ pub fn plan_member(
         conditions.extend(plugin_policies);
         conditions.extend(accepted.build_peer_conditions());
     }
+    let mut outgoing_plaintext = current_outgoing_plaintext(member);
+    let mut awaits_limit = false;
+    if let Some(accepted) = accepted.as_ref().filter(|_| !is_host) {
+        let next = accepted.plan_outgoing_plaintext(migration.as_ref());
+        outgoing_plaintext = next.limit;
+        awaits_limit = next.condition.iter().any(|update| update.reason == REASON_REHEARSING);
+        conditions.extend(next.condition);
+    }
     let departure = should_leave(member).then(|| Departure {
         view,
         member,
@@ -264,6 +277,8 @@ pub fn plan_member(
     let mut status = GroupMemberStatus {
         migration,
         leaving,
+        outsiders: accepted.as_ref().map(AcceptedMember::current_outsiders).unwrap_or_default(),
+        outgoing_plaintext,
         traffic: accepted
             .as_ref()
             .filter(|_| !is_host)
@@ -286,13 +301,14 @@ pub fn plan_member(
         may_begin: accepted.as_ref().is_some_and(AcceptedMember::may_begin),
         advances: step(status.migration.as_ref()) > step(member.migration())
             || leaving > member.leaving()
+            || outgoing_plaintext > current_outgoing_plaintext(member)
             || (is_condition_true(&status.conditions, CONDITION_READY) && !was_ready(member)),
         resync_interval: match is_starting || status.exposure.is_some() || status.traffic.is_some()
         {
             _ if joining_count > 0 || leaving.is_some_and(|phase| phase < LeavingPhase::Left) => {
                 TRANSITION_INTERVAL
             }
-            _ if watches_paths => PATH_INTERVAL,
+            _ if watches_paths || awaits_limit => PATH_INTERVAL,
             true => FAST_RESYNC_INTERVAL,
             false => RESYNC_INTERVAL,
         },
@@ -306,8 +322,14 @@ fn complete_health(
     accepted: Option<&AcceptedMember<'_>>,
     status: &mut GroupMemberStatus,
 ) {
-    let paths = accepted.map(AcceptedMember::list_path_problems).unwrap_or_default();
-    let mut next = health::complete(member.into(), &mut status.conditions, paths, &view.now.time());
+    let mut problems = Vec::new();
+    if let Some(accepted) = accepted {
+        problems.extend(accepted.list_path_problems());
+        problems.extend(accepted.list_plaintext_problems());
+    }
+    problems.extend(coverage::list_member_problems(view, member));
+    let now = view.now.time();
+    let mut next = health::complete(member.into(), &mut status.conditions, problems, &now);
     // Such a status is written more often anyway, so its list can expire sooner.
     if let Some(traffic) = &status.traffic {
         let lifetime = SignedDuration::from_secs(MAX_STATUS_AGE_SECONDS);

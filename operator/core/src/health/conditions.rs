@@ -19,6 +19,10 @@ use crate::member_status::{
     CONDITION_VERSION_CURRENT, REASON_POD_CUT_OFF,
 };
 use crate::migration::announcements::{CONDITION_FLOWS_CHECKED, REASON_STILL_NEEDED};
+use crate::migration::plaintext::{
+    CONDITION_PLAINTEXT_FORBIDDEN, REASON_MEMBER_TOO_OLD, REASON_PLAINTEXT_IN_USE,
+    REASON_REHEARSING,
+};
 use crate::migration::plugin_policies::{
     REASON_IGNORED, REASON_NOT_ENFORCED, REASON_UNKNOWN_RESOURCES,
 };
@@ -49,6 +53,7 @@ const POSITIVE_POLARITY_CONDITIONS: &[&str] = &[
     CONDITION_MIGRATED,
     CONDITION_FLOWS_CHECKED,
     CONDITION_LINKED,
+    CONDITION_PLAINTEXT_FORBIDDEN,
 ];
 /// Condition types that are reported as errors when unhealthy, rather than as warnings.
 const ERROR_CONDITION_TYPES: &[&str] = &[
@@ -113,6 +118,15 @@ const REMEDIES_BY_CONDITION_REASON: &[(&str, &str)] = &[
         REASON_VOLATILE_CNI_DIRECTORY,
         "repeat `kubectl getvpn protect` with --restart, or run `kubectl rollout restart`",
     ),
+    (
+        REASON_PLAINTEXT_IN_USE,
+        "protect their servers, or add the exceptions that `kubectl getvpn exposure --if-strict` prints; to drop them instead, set `activePlaintext: Cut`",
+    ),
+    (
+        REASON_MEMBER_TOO_OLD,
+        "finish the upgrade of the node agents, and restart pods with sidecars",
+    ),
+    (REASON_REHEARSING, "wait; see docs/how-to/forbid-plaintext.md"),
     (REASON_NOT_IN_KERNEL, "see docs/reference/platforms.md#kernel-features"),
     (REASON_HELD_BACK, "fix the cause in the message; the migration then continues by itself"),
     (REASON_NOT_ENFORCED, "see docs/how-to/network-policies.md"),

@@ -11,13 +11,13 @@ use crds::v1alpha1::{
     GetVpnGroupStatus, KeyServerPeer, KeyServerRole, KeyServerState, KeyServersStatus, KeysStatus,
     MembersStatus, Ordinal, PolicyStatus, SenderIdsStatus, SigningKeyStatus,
 };
-use k8s_openapi::apimachinery::pkg::apis::meta::v1::Time;
+use k8s_openapi::apimachinery::pkg::apis::meta::v1::{Condition, Time};
 
 use super::inputs::MAX_REPLICAS;
 use super::observed_state::{ObservedKeyServers, PodState};
 use crate::objects::conditions::{
-    CONDITION_READY, ConditionStatus, ConditionUpdate, build_conditions, time_from_millis,
-    truncate_to_seconds,
+    CONDITION_READY, ConditionStatus, ConditionUpdate, build_conditions, find_condition,
+    is_condition_true, time_from_millis, truncate_to_seconds,
 };
 use crate::objects::{fingerprint, labels};
 use crate::resources::group_sharing;
@@ -75,6 +75,8 @@ pub fn compute_status_with_conditions(
         on_deletion: Some(crds::v1alpha1::OnGroupDeletion::WaitForPods),
         links: previous.links.clone(),
         health: previous.health,
+        known_pod_families: previous.known_pod_families,
+        skipped_namespaces: previous.skipped_namespaces,
         observed_generation: generation,
         conditions: build_conditions(&updates, &previous.conditions, generation, &now),
         key_servers: build_key_servers_status(inputs, previous.key_servers.as_ref()),
@@ -363,4 +365,19 @@ fn saturating_i32(count: impl TryInto<i32>) -> i32 {
 fn saturating_json_int(count: u64) -> i64 {
     const MAX_SAFE_INTEGER: i64 = (1 << 53) - 1;
     i64::try_from(count).unwrap_or(MAX_SAFE_INTEGER).min(MAX_SAFE_INTEGER)
+}
+
+/// Returns whether a group with these `conditions` can admit members. Unlike `Ready`, this does not
+/// need every key server, because one may be on a dead node.
+pub fn can_admit_members(conditions: &[Condition]) -> bool {
+    let parts = [
+        CONDITION_KEY_SERVERS_AVAILABLE,
+        CONDITION_POLICY_ACCEPTED,
+        CONDITION_SIGNING_KEY_READY,
+        CONDITION_KEYS_CURRENT,
+    ];
+    let is_provisioning = find_condition(conditions, CONDITION_READY)
+        .is_some_and(|ready| ready.reason == REASON_PROVISIONING);
+    is_condition_true(conditions, CONDITION_READY)
+        || (is_provisioning && parts.iter().all(|kind| is_condition_true(conditions, kind)))
 }

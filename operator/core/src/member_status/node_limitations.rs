@@ -30,18 +30,24 @@ pub fn list_conditions(
     })
 }
 
+/// Returns whether a limitation of its node weakens the pod whose member has sent `report`.
+pub fn is_affected(
+    pod: &Workload,
+    report: Option<&MemberReport>,
+    limitation: NodeLimitation,
+) -> bool {
+    pod.kind == Kind::OnNode
+        && report.is_some_and(|report| report.node_limitations.contains(&limitation))
+        && (pod.member.is_adopted || limitation != NodeLimitation::VolatileCniDirectory)
+}
+
 /// `reports` has the pods' reports by UID.
 pub(super) fn build_conditions(
     pods: &[Workload],
     reports: &BTreeMap<String, MemberReport>,
 ) -> impl Iterator<Item = ConditionUpdate> + use<> {
     let affected = |limitation: NodeLimitation| {
-        let pods = pods.iter().filter(|pod| {
-            let report = reports.get(&pod.uid);
-            pod.kind == Kind::OnNode
-                && report.is_some_and(|report| report.node_limitations.contains(&limitation))
-                && (pod.member.is_adopted || limitation != NodeLimitation::VolatileCniDirectory)
-        });
+        let pods = pods.iter().filter(|pod| is_affected(pod, reports.get(&pod.uid), limitation));
         join_truncated(pods.map(|pod| pod.describe()))
     };
     let reboot = affected(NodeLimitation::VolatileCniDirectory).map(|pods| {

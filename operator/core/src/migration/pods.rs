@@ -15,7 +15,7 @@ use crds::feed::TrafficReport;
 use crds::v1alpha1::MigrationStep::{self, Bidirectional, InboundOnly, InboundOptional, Strict};
 use crds::v1alpha1::{
     BlockedFlows, ExposureReason, FlowDirection, GetVpnGroup, GroupMember, MemberDirection,
-    MigrationStatus, Outsiders, WaitingReason,
+    MigrationStatus, OutgoingPlaintext, Outsiders, WaitingReason,
 };
 use k8s_openapi::api::networking::v1::NetworkPolicy;
 
@@ -28,6 +28,9 @@ use crate::link;
 use crate::objects::list_utils::sorted_unique;
 use crate::resources::deletion::desired_direction;
 use crate::resources::filtering::announces_flows;
+use crate::resources::strictness::{
+    current_outgoing_plaintext, desired_outgoing_plaintext, desired_outsiders,
+};
 use crate::workload::Workload;
 use problems::Findings;
 
@@ -37,7 +40,7 @@ const MAX_MESSAGE_LEN: usize = 8192;
 /// its peers once per second.
 const MIN_PROBE_ROUNDS: u32 = 3;
 /// Time in which every member reads and reports its flows, in seconds.
-const FLOW_REPORT_SECONDS: i32 = 10;
+pub const FLOW_REPORT_SECONDS: i32 = 10;
 /// Maximum age of a "new" pod, in seconds.
 ///
 /// Constant pod churn could block a migration step forever. The operator therefore stops waiting
@@ -55,7 +58,8 @@ pub fn target_step(group: &GetVpnGroup, member: &GroupMember) -> MigrationStep {
         MemberDirection::InboundOptional => InboundOptional,
         MemberDirection::Bidirectional => Bidirectional,
     };
-    if step == Bidirectional && member.spec.outsiders == Outsiders::Deny { Strict } else { step }
+    let is_strict = step == Bidirectional && desired_outsiders(group, member) == Outsiders::Deny;
+    if is_strict { Strict } else { step }
 }
 
 /// Returns the `direction` for the pods' configuration. This is normally the GroupMember's
@@ -73,9 +77,28 @@ pub fn direction_for_pod_config(group: &GetVpnGroup, member: &GroupMember) -> Me
 }
 
 /// Returns whether the GroupMember's pods currently reject connections from non-members.
-pub fn denies_non_members(member: &GroupMember) -> bool {
-    member.spec.outsiders == Outsiders::Deny
+pub fn denies_non_members(group: &GetVpnGroup, member: &GroupMember) -> bool {
+    desired_outsiders(group, member) == Outsiders::Deny
         && member.migration().is_none_or(|it| it.step == Strict)
+}
+
+/// Returns the limit on outgoing plaintext that the pods must reach. Pods that are to send plaintext
+/// to members cannot have one.
+pub fn target_outgoing_plaintext(group: &GetVpnGroup, member: &GroupMember) -> OutgoingPlaintext {
+    if target_step(group, member) == InboundOnly {
+        OutgoingPlaintext::Allow
+    } else {
+        desired_outgoing_plaintext(group, member)
+    }
+}
+
+/// Returns the limit that the pods enforce now. Without a migration, nothing rehearses it.
+pub fn enforced_outgoing_plaintext(group: &GetVpnGroup, member: &GroupMember) -> OutgoingPlaintext {
+    let target = target_outgoing_plaintext(group, member);
+    match member.migration() {
+        Some(_) => target.min(current_outgoing_plaintext(member)),
+        None => target,
+    }
 }
 
 /// The observed cluster state that determines a GroupMember's next migration step.

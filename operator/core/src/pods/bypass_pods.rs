@@ -54,19 +54,22 @@ pub fn to_wildcard_flow(flow: &PodFlow) -> Flow {
 pub fn convert_bypass_pods_to_cidrs(member: &GroupMember, peers: &[Vec<IpAddr>]) -> GroupMember {
     let mut member = member.clone();
     let flows = std::mem::take(&mut member.spec.bypass_pods);
-    let resolved = flows.iter().zip(peers).flat_map(|(flow, peers)| {
-        let mut networks = IpNet::aggregate(&peers.iter().copied().map(IpNet::from).collect());
-        networks.sort_unstable();
-        networks.truncate(MAX_NETWORKS_PER_FLOW);
-        let networks = networks.into_iter().enumerate();
-        networks.map(|(index, network)| Flow {
-            // Append a dot and an index to make the name unique. User-defined names cannot contain
-            // a dot.
-            name: format!("{}.{index}", flow.name),
-            destination: Some(Cidr(network.to_string())),
-            ..to_wildcard_flow(flow)
-        })
-    });
+    let resolved = flows.iter().zip(peers).flat_map(|(flow, peers)| to_address_flows(flow, peers));
     member.spec.bypass.extend(resolved);
     member
+}
+
+/// Returns the flows of one `bypassPods` entry whose pods have the addresses `peers`.
+pub fn to_address_flows(flow: &PodFlow, peers: &[IpAddr]) -> Vec<Flow> {
+    let mut networks = IpNet::aggregate(&peers.iter().copied().map(IpNet::from).collect());
+    networks.sort_unstable();
+    networks.truncate(MAX_NETWORKS_PER_FLOW);
+    let to_flow = |(index, network): (usize, IpNet)| Flow {
+        // Append a dot and an index to make the name unique. User-defined names cannot contain a
+        // dot.
+        name: format!("{}.{index}", flow.name),
+        destination: Some(Cidr(network.to_string())),
+        ..to_wildcard_flow(flow)
+    };
+    networks.into_iter().enumerate().map(to_flow).collect()
 }

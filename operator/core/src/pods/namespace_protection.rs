@@ -4,6 +4,7 @@
 //! the operator use it.
 
 pub mod cold_start;
+pub mod coverage;
 mod gitops;
 pub mod webhooks;
 
@@ -42,6 +43,8 @@ pub const CREATED_BY_LABEL: (&str, &str) = ("app.kubernetes.io/created-by", "get
 /// What users are told when a new group gets `emptyDir` volumes.
 pub const EMPTY_DIR_NOTE: &str = "there is no default StorageClass, so the key servers of a new group keep their state in emptyDir volumes; if all their pods are lost together, the group starts again with new keys";
 
+/// The maximum length of a group's `allowedNamespaces.names`.
+const MAX_ALLOWED_NAMES: usize = 1000;
 const DEFAULT_STORAGE_CLASS_ANNOTATION: &str = "storageclass.kubernetes.io/is-default-class";
 
 /// The namespace and name of a group.
@@ -151,6 +154,14 @@ impl NamespaceProtection {
                     "GetVpnGroup `{group}` does not allow namespace `{name}`; {remedy}"
                 ));
             }
+            if let Some(listed) = self.managed_namespaces()
+                && listed.len() >= MAX_ALLOWED_NAMES
+                && !listed.contains(name)
+            {
+                problems.push(format!(
+                    "GetVpnGroup `{group}` lists {MAX_ALLOWED_NAMES} namespaces, which is the maximum; use another group for `{name}`"
+                ));
+            }
             if has_sidecars && group_sharing::requires_node_agent(existing, name) {
                 problems.push(format!("GetVpnGroup `{group}` allows `{name}` only through node agents; use those, or change its `spec.allowedNamespaces.placement`"));
             }
@@ -225,13 +236,15 @@ impl NamespaceProtection {
         } else {
             json!({ "storage": { "type": StorageType::EmptyDir } })
         };
-        let group = json!({
+        let mut group = json!({
             "groupID": fingerprint::hash_u64(&(namespace_uid, name)) >> 33,
             "keyServers": key_servers,
             "identity": "Hostname",
             "migration": {},
-            "allowedNamespaces": self.allowed_namespaces(namespaces),
         });
+        if !namespaces.is_empty() {
+            group["allowedNamespaces"] = self.allowed_namespaces(namespaces);
+        }
         let mut association = json!({
             "groupRef": { "name": name },
             "order": 100,

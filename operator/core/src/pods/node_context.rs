@@ -109,7 +109,7 @@ pub fn first_host_of_each_pod_cidr(node: &Node) -> impl Iterator<Item = IpAddr> 
     pod_networks(node).filter_map(|network| nth_host(&network, 1))
 }
 
-fn pod_networks(node: &Node) -> impl Iterator<Item = IpNet> {
+pub fn pod_networks(node: &Node) -> impl Iterator<Item = IpNet> {
     let all =
         node.spec.iter().flat_map(|spec| spec.pod_cidrs.iter().flatten().chain(&spec.pod_cidr));
     all.filter_map(|network| network.parse().ok())

@@ -259,6 +259,13 @@ fn all_service_ips(service: &Service) -> Vec<IpAddr> {
     sorted_unique(cluster_ips.iter().copied().chain(others))
 }
 
+/// Returns the addresses of a Service's load balancers, whatever their `ipMode`.
+pub fn load_balancer_ips(service: &Service) -> Vec<IpAddr> {
+    let status = service.status.iter().flat_map(|status| &status.load_balancer);
+    let ingress = status.flat_map(|balancer| &balancer.ingress).flatten();
+    ingress.filter_map(|ingress| ingress.ip.as_ref()?.parse().ok()).collect()
+}
+
 /// Returns the cluster IPs of a Service.
 pub fn cluster_ips_of_service(service: &Service) -> Vec<IpAddr> {
     let all = service.spec.iter().flat_map(|spec| match &spec.cluster_ips {
@@ -404,7 +411,7 @@ fn select_endpoints(
 }
 
 /// Resolves a numeric or named port. Names are looked up in `container_ports`.
-pub(crate) fn resolve_port(port: &IntOrString, container_ports: &[ContainerPort]) -> Option<u16> {
+pub fn resolve_port(port: &IntOrString, container_ports: &[ContainerPort]) -> Option<u16> {
     match port {
         IntOrString::Int(number) => port_number(*number),
         IntOrString::String(name) => container_ports

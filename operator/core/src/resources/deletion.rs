@@ -4,14 +4,15 @@ use std::collections::BTreeSet;
 
 use crds::feed::{FlowDirection, Treatment};
 use crds::v1alpha1::{
-    GetVpnGroup, GroupMember, LeavingPhase, MemberDirection, NEVER_OBSERVED, OnDeletion, Outsiders,
-    PeerKind,
+    GetVpnGroup, GroupMember, LeavingPhase, MemberDirection, NEVER_OBSERVED, OnDeletion,
+    OutgoingPlaintext, PeerKind,
 };
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::ObjectMeta;
 use kube::ResourceExt;
 
 use super::group_sharing::GroupKey;
 use super::opt_out::is_locked;
+use super::strictness::{current_outgoing_plaintext, refuses_outsiders};
 use crate::objects::labels;
 
 /// Holds a GroupMember with `onDeletion: Unprotect` until its pods have left.
@@ -134,12 +135,21 @@ pub fn describe_lock(group: &GetVpnGroup, namespace: &str) -> Option<String> {
     })
 }
 
-/// The namespaces with `outsiders: Deny` that stay in a group, and who connects to them.
+/// The namespaces that stay in a group and would exchange no plaintext with the pods that leave.
 #[derive(Debug, Default)]
 pub struct StrictPeers {
+    /// Those with `outsiders: Deny`.
+    pub servers: AffectedPeers,
+    /// Those that limit their outgoing plaintext.
+    pub callers: AffectedPeers,
+}
+
+#[derive(Debug, Default)]
+pub struct AffectedPeers {
     pub namespaces: BTreeSet<String>,
-    /// Those among them that the leaving pods have connected to in the last hour.
-    pub called: BTreeSet<String>,
+    /// Those among them that have had `connections`.
+    pub active: BTreeSet<String>,
+    /// The connections of the last hour that would fail.
     pub connections: BTreeSet<String>,
 }
 
@@ -150,24 +160,33 @@ impl StrictPeers {
         staying: impl IntoIterator<Item = &'a GroupMember>,
     ) -> Self {
         let mut found = Self::default();
-        for server in staying.into_iter().filter(|server| {
-            server.spec.outsiders == Outsiders::Deny
-                && !should_leave(server)
-                && leaving.iter().all(|own| own.namespace() != server.namespace())
+        for peer in staying.into_iter().filter(|peer| {
+            !should_leave(peer) && leaving.iter().all(|own| own.namespace() != peer.namespace())
         }) {
-            let group = GroupKey::from_member(server);
-            for client in leaving.iter().filter(|own| GroupKey::from_member(own) == group) {
-                found.namespaces.extend(server.namespace());
-                // Read both ends, because each restarts its count at a migration step.
-                let outbound = list_connections(client, FlowDirection::Outbound, server);
-                let inbound = list_connections(server, FlowDirection::Inbound, client);
-                for connection in outbound.chain(inbound) {
-                    found.called.extend(server.namespace());
-                    found.connections.insert(connection);
+            let group = GroupKey::from_member(peer);
+            for own in leaving.iter().filter(|own| GroupKey::from_member(own) == group) {
+                if refuses_outsiders(peer) {
+                    found.servers.add(peer, own, peer);
+                }
+                if current_outgoing_plaintext(peer) > OutgoingPlaintext::Allow {
+                    found.callers.add(peer, peer, own);
                 }
             }
         }
         found
+    }
+}
+
+impl AffectedPeers {
+    fn add(&mut self, peer: &GroupMember, client: &GroupMember, server: &GroupMember) {
+        self.namespaces.extend(peer.namespace());
+        // Read both ends, because each restarts its count at a migration step.
+        let outbound = list_connections(client, FlowDirection::Outbound, server);
+        let inbound = list_connections(server, FlowDirection::Inbound, client);
+        for connection in outbound.chain(inbound) {
+            self.active.extend(peer.namespace());
+            self.connections.insert(connection);
+        }
     }
 }
 

@@ -6,10 +6,12 @@ use serde::de::DeserializeOwned;
 use serde_json::{Value, json};
 
 /// The fields of a GroupMember that only pods use.
-const FOR_PODS: [&str; 6] = [
+const FOR_PODS: [&str; 8] = [
+    "activePlaintext",
     "bypassPods",
     "networkPolicies",
     "onDeletion",
+    "outgoingPlaintext",
     "placement",
     "sidecar.logLevel",
     "sidecar.resources",
@@ -17,7 +19,7 @@ const FOR_PODS: [&str; 6] = [
 /// The fields of a GroupMember that need a connection to the operator.
 const FOR_FEED: [&str; 4] = ["activeOutsiders", "host", "outsiders", "rehearsal"];
 /// The fields of a GetVpnGroup that the operator carries out.
-const FOR_OPERATOR: [&str; 25] = [
+const FOR_OPERATOR: [&str; 27] = [
     "allowedNamespaces",
     "authentication.certificate.caSecretRef",
     "authentication.certificate.durationSeconds",
@@ -27,6 +29,7 @@ const FOR_OPERATOR: [&str; 25] = [
     "authentication.certificate.renewBeforeSeconds",
     "authentication.certificate.secretRef",
     "authentication.preSharedKeySecretRef",
+    "clusterNetworks",
     "flowAnnouncements",
     "ignorePluginPolicies",
     "ignorePluginPoliciesIn",
@@ -35,6 +38,7 @@ const FOR_OPERATOR: [&str; 25] = [
     "keyServersFrom",
     "links",
     "migration",
+    "minimum",
     "optOut",
     "registration.keyServerLifetimeSeconds",
     "registration.memberLifetimeSeconds",

@@ -72,6 +72,8 @@ pub const DROP_KINDS: &[DropKind] = &[
         "if the protocol is needed, add it to the group's `flowAnnouncements.allowedProtocols`"),
     kind("outsider", Intended, "not a member; refused",
         "`outsiders: Deny` refuses the client; if it is needed, protect it or add a bypass: see docs/how-to/outsiders.md"),
+    kind("plaintext_forbidden", Intended, "would not be encrypted; forbidden",
+        "`outgoingPlaintext` drops the flow; if it is needed, protect its server or add the exception that `kubectl getvpn exposure --if-strict` prints"),
     kind("reserved_port_outbound", Intended, "reserved port",
         "use another port: see docs/reference/pods.md"),
     kind("reserved_port_inbound", Intended, "reserved port",

@@ -3,8 +3,10 @@
 use crds::v1alpha1::{GetVpnGroup, GroupMember};
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::Time;
 use k8s_openapi::jiff::Timestamp;
-use operator_core::pods::namespace_protection::cold_start::Infrastructure;
+use operator_core::pods::namespace_protection::cold_start::Candidate;
+use operator_core::pods::namespace_protection::webhooks::Webhooks;
 use operator_core::traffic::enforcement::{self, PolicyState};
+use operator_core::workload::Workload;
 use serde_json::{Value, json};
 
 use crate::index::parse;
@@ -133,23 +135,36 @@ fn a_cold_start_needs_key_servers_drivers_plugins_and_webhooks() {
         ("network", "example.com/node", "/etc/cni/net.d"),
     ]
     .map(|(namespace, image, path)| {
-        parse(json!({
+        Workload::from_pod(parse(json!({
             "metadata": { "namespace": namespace, "name": "a" },
             "spec": { "containers": [{ "name": "a", "image": image }], "volumes": [{ "name": "a", "hostPath": { "path": path } }] },
-        }))
+        })))
     });
     let webhook = json!({
         "name": "policy.example.com", "admissionReviewVersions": ["v1"], "sideEffects": "None",
         "clientConfig": { "service": { "namespace": "policy", "name": "policy" } },
     });
-    let infrastructure = Infrastructure {
-        pods: pods.into(),
-        groups: vec![group()],
-        validating: vec![parse(json!({ "webhooks": [webhook] }))],
-        ..Infrastructure::default()
-    };
+    let webhooks = Webhooks::new(Vec::new(), vec![parse(json!({ "webhooks": [webhook] }))]);
+    let group = group();
+    let mut reasons = json!({});
+    for name in pods.iter().map(|pod| pod.namespace.as_str()).chain(["keys", "policy"]) {
+        let candidate = Candidate {
+            name,
+            operator_namespace: "getvpn-system",
+            pods: pods
+                .iter()
+                .map(|pod| &pod.identity)
+                .filter(|pod| pod.namespace == name)
+                .collect(),
+            groups: Vec::from_iter((name == "keys").then_some(&group)),
+            has_own_member: false,
+        };
+        if let Some(reason) = candidate.find_reason_to_skip(&webhooks) {
+            reasons[name] = json!(reason);
+        }
+    }
     assert_eq!(
-        json!(infrastructure.list_namespaces()),
+        reasons,
         json!({
             "controller": "has a storage driver, in pod `a`",
             "keys": "has the key servers of group `wan`",

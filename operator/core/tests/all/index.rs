@@ -4,6 +4,7 @@ use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
+use crds::enrolment::WatchResponse;
 use crds::feed::FORMER_MEMBER_TIMEOUT;
 use crds::node_member::{ANNOTATION, PodName};
 use crds::v1alpha1::{GroupMemberStatus, MigrationStep};
@@ -72,8 +73,12 @@ pub(crate) struct Cluster {
 impl Cluster {
     /// Creates a group, its key server, and the member pod `web-3`.
     pub(crate) fn new() -> Self {
+        Self::with_options(Options::default())
+    }
+
+    pub(crate) fn with_options(options: Options) -> Self {
         let now = Now { instant: Instant::now(), since_epoch: Duration::ZERO };
-        let mut cluster = Self { index: Index::new(Options::default()), now };
+        let mut cluster = Self { index: Index::new(options), now };
         for kind in ObjectKind::ALL {
             cluster.index.finish_list(kind, None, &BTreeSet::new(), now.instant);
         }
@@ -125,6 +130,11 @@ fn build_configuration(view: &View<'_>) {
 }
 
 pub(crate) fn render_configuration(view: &View<'_>) -> String {
+    configure(view).configuration.to_string()
+}
+
+/// Returns the configuration of the pod `web-3`.
+pub(crate) fn configure(view: &View<'_>) -> WatchResponse {
     let caller = Caller {
         pod: view.pod("shop", "web-3").expect("a pod").clone(),
         is_via_agent: true,
@@ -135,8 +145,7 @@ pub(crate) fn render_configuration(view: &View<'_>) -> String {
         supports_links: true,
         supports_peer_lists: true,
     };
-    let built = build_for_pod(view, &caller, &[]).expect("a configuration");
-    built.response.configuration.to_string()
+    build_for_pod(view, &caller, &[]).expect("a configuration").response
 }
 
 fn build_status(view: &View<'_>) {

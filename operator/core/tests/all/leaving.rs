@@ -116,6 +116,25 @@ fn the_deletion_waits_while_a_namespace_would_refuse_the_pods() {
 }
 
 #[test]
+fn the_deletion_waits_while_callers_forbid_plaintext() {
+    let edge = json!({
+        "workload": "app", "direction": "Outbound", "peerKind": "Workload", "peer": "shop/web",
+        "protocolNumber": 6, "port": 80, "treatment": "Encrypted", "bytes": 1,
+    });
+    let traffic = json!({ "sinceTime": EPOCH, "updateTime": EPOCH, "reporting": 1, "silent": 0, "edges": [edge] });
+    let plan_with = |limit: &str| {
+        let caller: GroupMember = parse(json!({
+            "metadata": { "namespace": "front", "name": "protected" },
+            "spec": { "groupRef": { "namespace": "shop", "name": "wan" } },
+            "status": { "outgoingPlaintext": limit, "traffic": traffic },
+        }));
+        plan(&mut Cluster::new(), 99, &deleted_member(|_| ()), &[&caller])
+    };
+    assert_waits_for(&plan_with("AllowPublic"), "have called them in the last hour: `front`");
+    assert_eq!(plan_with("Allow").leaving, Some(LeavingPhase::StoppingEncryption));
+}
+
+#[test]
 fn the_deletion_waits_while_the_group_denies_opting_out() {
     let mut cluster = Cluster::new();
     let mut plan_with = |except: &[&str]| {

@@ -4,6 +4,7 @@
 mod announcements;
 mod bulk;
 mod bypass_pods;
+mod coverage;
 mod edges;
 mod enforcement;
 mod examples;
@@ -26,6 +27,7 @@ mod member_status;
 mod migration;
 mod namespace;
 mod network_policies;
+mod outgoing_plaintext;
 mod pair_keys;
 mod peer_lists;
 mod plugin_policies;

@@ -353,7 +353,7 @@ fn denies_outsiders_only_after_quiet_period_without_overflow() {
         (sim.report(DB).flows, sim.report(DB).seconds_since_overflow) =
             (vec![(flow, idle)], overflow);
         assert_eq!(sim.run(30)[DB], step);
-        assert_eq!(pods::denies_non_members(&sim.members[DB]), step == Strict);
+        assert_eq!(pods::denies_non_members(&sim.group, &sim.members[DB]), step == Strict);
     }
 }
 

@@ -3,7 +3,7 @@
 use std::net::IpAddr;
 
 use crds::feed::{DroppedFlow, FlowDirection, JoinRequest, PathReport, Request, TrafficReport};
-use crds::v1alpha1::{GetVpnGroup, GroupMember, Problem, Severity};
+use crds::v1alpha1::{GetVpnGroup, GetVpnGroupStatus, GroupMember, Problem, Severity};
 use operator_core::cluster::Object;
 use operator_core::cluster::feeds::Feeds;
 use operator_core::cluster::group::sync::SyncOutcome;
@@ -117,16 +117,19 @@ fn a_tenant_learns_only_the_address_and_node_of_its_peer() {
     assert!(dropped.message.ends_with(": `web-3` to `10.1.0.4` TCP 8080"), "{}", dropped.message);
 }
 
-fn find_group_problem(cluster: &mut Cluster, group: &GetVpnGroup, reason: &str) -> Option<Problem> {
+/// Returns the next status of a group in the namespace `shop`.
+pub(crate) fn plan_group(cluster: &mut Cluster, group: &GetVpnGroup) -> GetVpnGroupStatus {
     cluster.apply(Object::Group(Box::new(group.clone())));
     let view = cluster.view();
     let mut memory = GroupMemory::default();
     let mut planner = GroupPlanner::new(group, view.settings("shop")).expect("a known group");
     let desired = planner.plan_policy(&view, &mut memory);
     let set = KeyServerSet::default();
-    let plan =
-        planner.plan_status(&view, None, &desired, &set, SyncOutcome::default(), &mut memory);
-    let problems = plan.status.health.expect("a list").problems;
+    planner.plan_status(&view, None, &desired, &set, SyncOutcome::default(), &mut memory).status
+}
+
+fn find_group_problem(cluster: &mut Cluster, group: &GetVpnGroup, reason: &str) -> Option<Problem> {
+    let problems = plan_group(cluster, group).health.expect("a list").problems;
     problems.into_iter().find(|problem| problem.reason == reason)
 }
 

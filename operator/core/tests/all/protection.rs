@@ -4,7 +4,7 @@ use std::collections::BTreeSet;
 
 use crds::Kind;
 use crds::v1alpha1::{GroupMember, MemberPlacement};
-use operator_core::pods::namespace_protection::webhooks::{ControlPlane, RequiredWebhooks};
+use operator_core::pods::namespace_protection::webhooks::{ControlPlane, Webhooks};
 use operator_core::pods::namespace_protection::{
     NamespaceProtection, build_disallow_namespace_patch, build_namespace_manifest, export_for_git,
     has_default_storage_class,
@@ -118,7 +118,7 @@ fn find_cycles(fields: &Value) -> Vec<String> {
         webhook[field] = value.clone();
     }
     let configurations = json!([{ "metadata": { "name": "rules" }, "webhooks": [webhook] }]);
-    let webhooks = RequiredWebhooks::new(
+    let webhooks = Webhooks::new(
         from_value(configurations.clone()).expect("mutating webhooks"),
         from_value(configurations).expect("validating webhooks"),
     );

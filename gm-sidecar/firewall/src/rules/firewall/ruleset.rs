@@ -17,7 +17,7 @@ use crate::nft::Statement::Accept;
 use crate::nft::fields::{ESP, IGMP, IIFNAME, L4PROTO, OIFNAME, UDP_DPORT, is_not_first_segment};
 use crate::nft::{End, FAMILIES, Hook, Rule, Set, Table, Value, family_keywords, jump};
 use crate::rules::matches::{ESP_PORT, is_nd_or_mld, match_address, match_selector};
-use crate::rules::{Rules, peers, redirect};
+use crate::rules::{Rules, peers, plaintext_limit, redirect};
 use crate::{Reason, rule};
 
 /// Maximum number of unmatched packets that nftables keeps as samples. A packet is unmatched if the
@@ -79,7 +79,9 @@ pub(in crate::rules) fn build(table: &mut Table, rules: &Rules) {
     table.add_chain("inbound_policy", inbound);
     fragments::add_chains(table, firewall, plan);
     let hook = if plan.closed { Hook::FIREWALL_BEFORE_SNAT } else { Hook::FIREWALL_OUT };
-    table.add_base_chain("output", hook, firewall.build_output_rules(plan, "outbound_policy"));
+    let mut output = firewall.build_output_rules(plan, "outbound_policy");
+    output.extend(plaintext_limit::add_chain(table, rules));
+    table.add_base_chain("output", hook, output);
     table.add_base_chain("input", Hook::FIREWALL_IN, firewall.build_input_rules("inbound_policy"));
     table.add_base_chain("forward", Hook::FIREWALL_FORWARD, firewall.build_forward_rules());
 }

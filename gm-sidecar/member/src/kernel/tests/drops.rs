@@ -57,6 +57,9 @@ fn enable_optional_parts(rules: &mut Rules) {
     rules.pod.announcements = Some(AnnouncementSettings::new(AnnouncementStep::Enforced));
     (rules.host_has_snat, rules.is_forwarding, rules.has_fast_path) = (true, true, true);
     (rules.pod.denies_outsiders, rules.pod.has_resets) = (true, true);
+    let limit = r#"{"enforced": "AllowPublic", "publicNetworks": ["0.0.0.0/0", "2000::/3"]}"#;
+    rules.pod.plaintext_limit =
+        rules.firewall.is_pod.then(|| serde_json::from_str(limit).expect("a limit"));
     (rules.firewall.host_has_nat, rules.has_dnat) = (true, rules.firewall.is_pod);
     rules.firewall.redirect = rules.firewall.is_pod.then(|| "eth0".to_owned());
     rules.firewall.restrict_mark_to_ports = rules.firewall.is_pod.then(|| [848].into());

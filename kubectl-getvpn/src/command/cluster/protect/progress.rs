@@ -11,10 +11,7 @@ use crds::v1alpha1::{
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::Condition;
 use kube::ResourceExt;
 use kube::core::object::HasStatus;
-use operator_core::key_server::status::{
-    CONDITION_KEY_SERVERS_AVAILABLE, CONDITION_KEYS_CURRENT, CONDITION_POLICY_ACCEPTED,
-    CONDITION_SIGNING_KEY_READY, REASON_PROVISIONING,
-};
+use operator_core::key_server::status::can_admit_members;
 use operator_core::member_status::policy_coverage::CONDITION_TRAFFIC_UNENCRYPTED;
 use operator_core::migration::{
     REASON_REHEARSAL_FAILED, REASON_REHEARSAL_PASSED, REASON_RELEASED, describe_wait,
@@ -251,19 +248,12 @@ pub(in crate::command::cluster) fn check_condition(
     Err(found.message.clone())
 }
 
-/// Checks that a group can admit members. Unlike `Ready`, this does not need every key server,
-/// because one may be on a dead node.
 pub(super) fn check_group_serves(conditions: &[Condition]) -> ReadinessResult {
-    let parts = [
-        CONDITION_KEY_SERVERS_AVAILABLE,
-        CONDITION_POLICY_ACCEPTED,
-        CONDITION_SIGNING_KEY_READY,
-        CONDITION_KEYS_CURRENT,
-    ];
-    let lacks_only_key_servers = parts.iter().all(|kind| check_condition(conditions, kind).is_ok())
-        && find_condition(conditions, CONDITION_READY)
-            .is_some_and(|ready| ready.reason == REASON_PROVISIONING);
-    if lacks_only_key_servers { Ok(()) } else { check_condition(conditions, CONDITION_READY) }
+    if can_admit_members(conditions) {
+        Ok(())
+    } else {
+        check_condition(conditions, CONDITION_READY)
+    }
 }
 
 pub(super) async fn check_all_pods_registered(
@@ -330,6 +320,10 @@ async fn describe_unhealthy_pod(connection: &Connection, name: &str, reason: &st
 
 #[cfg(test)]
 mod tests {
+    use operator_core::key_server::status::{
+        CONDITION_KEY_SERVERS_AVAILABLE, CONDITION_KEYS_CURRENT, CONDITION_POLICY_ACCEPTED,
+        CONDITION_SIGNING_KEY_READY,
+    };
     use operator_core::objects::conditions::{ConditionUpdate, build_conditions, time_from_millis};
 
     use super::*;

@@ -11,7 +11,7 @@ use std::collections::BTreeSet;
 use std::process::ExitCode;
 
 use crds::pod::RELEASED_LABEL;
-use crds::v1alpha1::GroupMember;
+use crds::v1alpha1::{GroupMember, OutgoingPlaintext};
 use futures::future::{try_join, try_join_all};
 use k8s_openapi::api::core::v1::{Namespace, Pod};
 use kube::api::{ListParams, Patch};
@@ -20,6 +20,7 @@ use operator_core::objects::labels;
 use operator_core::objects::list_utils::sorted_unique;
 use operator_core::resources::group_member::pods::runs_member;
 use operator_core::resources::group_sharing::GroupKey;
+use operator_core::resources::strictness::{current_outgoing_plaintext, refuses_outsiders};
 use runtime::clock;
 use serde_json::json;
 
@@ -27,7 +28,7 @@ use super::ClusterSession;
 use super::progress::describe_lock;
 use super::workloads::list_eligible_pods;
 use crate::cli::NamespaceArgs;
-use crate::cluster::connection::{Connection, list_valid};
+use crate::cluster::connection::Connection;
 use crate::cluster::error::ClusterError;
 use crate::cluster::protect_preflight::get_namespace;
 use crate::command::{CommandError, exit_code_for_checks};
@@ -99,7 +100,7 @@ impl Target {
         let namespaced = connection.with_namespace(name);
         let mut member_pods = list_eligible_pods(&namespaced).await?;
         member_pods.retain(runs_member);
-        let members = list_group_members(&namespaced).await?;
+        let members: Vec<GroupMember> = namespaced.list_if_served().await?;
         if member_pods.is_empty()
             && !labels::is_released(&namespace.metadata)
             && !labels::is_injection_enabled(namespace.labels())
@@ -112,21 +113,13 @@ impl Target {
     }
 }
 
-/// Lists GroupMembers. There are none if their CRD has been deleted.
-async fn list_group_members(connection: &Connection) -> Result<Vec<GroupMember>, ClusterError> {
-    match list_valid(connection.api_for_listing(), &ListParams::default()).await {
-        Err(kube::Error::Api(status)) if status.code == 404 => Ok(Vec::new()),
-        listed => listed.map_err(ClusterError::wrap_api_error("list GroupMembers")),
-    }
-}
-
 /// Returns the GroupMembers that share a group with `targets` and are not released. Returns `None`
 /// if the user may not list them.
 async fn find_other_members(
     connection: &Connection,
     targets: &[Target],
 ) -> Result<Option<Vec<GroupMember>>, ClusterError> {
-    let mut others = match list_group_members(&connection.with_all_namespaces()).await {
+    let mut others = match connection.with_all_namespaces().list_if_served::<GroupMember>().await {
         Err(error) if error.is_forbidden() => return Ok(None),
         listed => listed?,
     };
@@ -159,6 +152,16 @@ fn describe_cost(names: &[String], others: Option<&[GroupMember]>) -> String {
         text += &format!(
             "\n  Traffic with the group's hosts ({}) is dropped until an operator runs, or you run `gm-sidecar leave` on them.",
             sorted_unique(hosts.into_iter().map(ResourceExt::name_any)).join(", ")
+        );
+    }
+    let strict = pods.iter().filter(|member| {
+        refuses_outsiders(member) || current_outgoing_plaintext(member) > OutgoingPlaintext::Allow
+    });
+    let strict = sorted_unique(strict.filter_map(|member| member.namespace()));
+    if !strict.is_empty() {
+        text += &format!(
+            "\n  Namespaces that refuse plaintext ({}) stay cut off from these pods, unless they are released too.",
+            strict.join(", ")
         );
     }
     let namespaces = sorted_unique(pods.into_iter().filter_map(ResourceExt::namespace));

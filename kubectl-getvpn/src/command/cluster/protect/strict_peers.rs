@@ -1,4 +1,4 @@
-//! Keeps `unprotect` from cutting pods off from namespaces and clusters that refuse outsiders.
+//! Keeps `unprotect` from cutting pods off from namespaces and clusters that refuse plaintext.
 
 use crds::v1alpha1::GroupMember;
 use operator_core::link;
@@ -25,10 +25,18 @@ pub(super) async fn find(
 }
 
 pub(super) fn describe_outage(peers: &StrictPeers) -> Option<String> {
-    let connections = join_truncated(peers.connections.iter().cloned())?;
-    Some(format!(
-        "`outsiders: Deny` would refuse connections that were used in the last hour: {connections}. Set `outsiders: Allow` in the servers' GroupMember, unprotect their namespace too, or add `bypassPods` there and pass `--force`"
-    ))
+    let mut outages = Vec::new();
+    if let Some(connections) = join_truncated(peers.servers.connections.iter().cloned()) {
+        outages.push(format!(
+            "`outsiders: Deny` would refuse connections that were used in the last hour: {connections}. Set `outsiders: Allow` in the servers' GroupMember, unprotect their namespace too, or add `bypassPods` there and pass `--force`"
+        ));
+    }
+    if let Some(connections) = join_truncated(peers.callers.connections.iter().cloned()) {
+        outages.push(format!(
+            "`outgoingPlaintext` would cut off callers that connected in the last hour: {connections}. Set `outgoingPlaintext: Allow` in the callers' GroupMember, unprotect their namespace too, or add `bypassPods` there and pass `--force`"
+        ));
+    }
+    (!outages.is_empty()).then(|| outages.join(".\n"))
 }
 
 /// Finds nothing if the user may not read the groups. The operator checks this too.
@@ -49,9 +57,14 @@ pub(super) async fn describe_outage_over_links(
 }
 
 pub(super) fn print_warnings(peers: &StrictPeers) {
-    for namespace in &peers.namespaces {
+    for namespace in &peers.servers.namespaces {
         runtime::print_error!(
             "namespace {namespace} has `outsiders: Deny`, and will refuse connections from the unprotected pods"
+        );
+    }
+    for namespace in &peers.callers.namespaces {
+        runtime::print_error!(
+            "namespace {namespace} forbids outgoing plaintext, and will reach the unprotected pods only under `bypassPods`"
         );
     }
 }

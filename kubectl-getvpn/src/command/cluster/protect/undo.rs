@@ -24,6 +24,7 @@ use super::workloads::{add_restart_permissions, list_eligible_pods, restart_work
 use super::{ClusterSession, own_resources, strict_peers};
 use crate::cli::NamespaceArgs;
 use crate::cluster::connection::Connection;
+use crate::cluster::coverage::read_coverage;
 use crate::cluster::error::ClusterError;
 use crate::cluster::permissions::{Permissions, Scope};
 use crate::cluster::protect_preflight;
@@ -52,6 +53,7 @@ impl ClusterSession {
         let connection = &self.connection;
         let deadline = clock::now() + targets.timeout;
         let namespaces = BTreeSet::from_iter(targets.namespaces);
+        check_coverage(connection, &namespaces).await.map_err(CommandError::into_refusal)?;
         let unprotect = Unprotect::prepare(connection, &namespaces, force).await;
         let unprotect = unprotect.map_err(CommandError::into_refusal)?;
         for namespace in &unprotect.unprotected {
@@ -68,6 +70,29 @@ impl ClusterSession {
         }
         Ok(exit_code_for_checks(is_done))
     }
+}
+
+/// Refuses the namespaces that the operator would protect again. A released one can be finished.
+async fn check_coverage(
+    connection: &Connection,
+    namespaces: &BTreeSet<String>,
+) -> Result<(), CommandError> {
+    let coverage = read_coverage(connection).await?;
+    let mut changes = Vec::new();
+    for name in namespaces.iter().filter(|name| coverage.covers(name)) {
+        let namespace = protect_preflight::get_namespace(connection, name).await?;
+        let label = labels::get(&namespace.metadata, labels::NAMESPACE_INJECTION_LABEL);
+        if !labels::is_released(&namespace.metadata) && label != Some(labels::INJECTION_DISABLED) {
+            changes.push(coverage.describe_exception(name));
+        }
+    }
+    if changes.is_empty() {
+        return Ok(());
+    }
+    Err(CommandError::usage_error(format!(
+        "the chart keeps this protected: first {}. In an emergency, add --now instead.\nNothing was changed.",
+        changes.join(", and ")
+    )))
 }
 
 impl Unprotect {

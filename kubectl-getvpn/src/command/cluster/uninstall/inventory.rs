@@ -28,7 +28,7 @@ use operator_core::rbac::LEADER_LEASE_NAME;
 use operator_core::resources::group_member::pods::{is_finished_or_terminating, runs_member};
 use serde_json::Value;
 
-use crate::cluster::connection::{Connection, FIELD_MANAGER, NamespacedResource, list_valid};
+use crate::cluster::connection::{Connection, FIELD_MANAGER, list_valid};
 use crate::cluster::error::ClusterError;
 use crate::cluster::helm::{RELEASE_ANNOTATION, RELEASE_NAMESPACE_ANNOTATION};
 use crate::cluster::installation::{Installation, OPERATOR_NAME};
@@ -97,9 +97,9 @@ impl Inventory {
         keys.retain(Object::holds_keys);
         Ok(Self {
             has_operator: !is_operator_missing(&system).await?,
-            groups: list_if_served(&system).await?,
-            associations: list_if_served(&system).await?,
-            members: list_if_served(&system).await?,
+            groups: system.with_all_namespaces().list_if_served().await?,
+            associations: system.with_all_namespaces().list_if_served().await?,
+            members: system.with_all_namespaces().list_if_served().await?,
             resources: list_resources(&system).await?,
             parts: list_parts(&system).await?,
             crds,
@@ -178,7 +178,7 @@ impl Inventory {
 }
 
 impl Object {
-    fn name(&self) -> &str {
+    pub(super) fn name(&self) -> &str {
         self.metadata.name.as_deref().unwrap_or_default()
     }
 
@@ -335,13 +335,6 @@ async fn list_objects(
     };
     let lists = futures::future::try_join_all(kinds.iter().map(list)).await?;
     Ok(lists.into_iter().flatten().collect())
-}
-
-async fn list_if_served<K: NamespacedResource>(
-    connection: &Connection,
-) -> Result<Vec<K>, ClusterError> {
-    let listed = list_valid(Api::all(connection.client.clone()), &ListParams::default()).await;
-    ignore_missing_kind(listed, &K::plural(&()))
 }
 
 fn ignore_missing_kind<T>(

@@ -41,7 +41,7 @@ pub fn build_for_host(view: &View<'_>, name: &HostName) -> Result<Configuration,
         namespace: namespace.to_owned(),
         addresses,
         is_migrating: member.migration().is_some_and(|it| it.from.is_some()),
-        denies_outsiders: member.migration().is_some() && denies_non_members(member),
+        denies_outsiders: member.migration().is_some() && denies_non_members(group, member),
         host: Some(HostSettings {
             addresses: host::networks(member),
             pod_networks: host::parse_networks(&spec.pod_networks),

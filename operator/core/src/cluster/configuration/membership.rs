@@ -16,6 +16,7 @@ use crate::pods::bypass_pods::{convert_bypass_pods_to_cidrs, selects_namespace, 
 use crate::pods::member_configuration::{KeyServerPod, Membership};
 use crate::pods::services::cluster_ips_of_service;
 use crate::resources::group_sharing::{GroupKey, key_server_owner_group_name};
+use crate::workload::Identity;
 
 /// `node_addresses` returns the addresses from which a node sends to the member.
 pub(super) fn resolve<'a>(
@@ -83,32 +84,49 @@ fn resolve_bypass_pods<'a>(
     if member.spec.bypass_pods.is_empty() {
         return Cow::Borrowed(member);
     }
-    let own = member.namespace().unwrap_or_default();
-    let namespaces = view.watched_namespaces();
     let group = GroupKey::from_member(member);
     let list_addresses = |flow: &PodFlow| {
         let mut addresses = Vec::new();
-        for (name, _) in
-            namespaces.iter().filter(|(name, labels)| selects_namespace(flow, &own, name, labels))
-        {
-            // Other pods of the namespace then cause no new configuration to be built.
-            let label = flow.pod_selector.iter().flat_map(|selector| &selector.match_labels).next();
-            let selection = match label {
-                Some((key, value)) => Selection::Label(name, key, value),
-                None => Selection::Namespace(name),
-            };
-            let pods = view.identities(selection).into_iter();
-            for pod in pods.filter(|pod| !pod.is_finished && selects_pod(flow, &pod.labels)) {
-                addresses.extend(&pod.addresses);
-                let node = pod.node.as_deref().filter(|_| pod.uses_host_network);
-                addresses.extend(node.into_iter().flat_map(node_addresses));
-            }
+        for pod in list_selected_pods(view, member, flow) {
+            addresses.extend(&pod.addresses);
+            let node = pod.node.as_deref().filter(|_| pod.uses_host_network);
+            addresses.extend(node.into_iter().flat_map(node_addresses));
         }
         addresses.retain(|address| !groups::has_active_address(view, group, *address));
         addresses
     };
     let peers: Vec<_> = member.spec.bypass_pods.iter().map(list_addresses).collect();
     Cow::Owned(convert_bypass_pods_to_cidrs(member, &peers))
+}
+
+/// Returns the namespaces in which an entry of `bypassPods` selects pods.
+pub(super) fn list_selected_namespaces<'a>(
+    view: &View<'a>,
+    member: &GroupMember,
+    flow: &PodFlow,
+) -> Vec<&'a str> {
+    let own = member.namespace().unwrap_or_default();
+    let mut namespaces = view.watched_namespaces();
+    namespaces.retain(|name, labels| selects_namespace(flow, &own, name, labels));
+    namespaces.into_keys().collect()
+}
+
+pub(super) fn list_selected_pods<'a>(
+    view: &View<'a>,
+    member: &GroupMember,
+    flow: &PodFlow,
+) -> Vec<&'a Identity> {
+    let mut pods = Vec::new();
+    for name in list_selected_namespaces(view, member, flow) {
+        // Other pods of the namespace then cause no new configuration to be built.
+        let label = flow.pod_selector.iter().flat_map(|selector| &selector.match_labels).next();
+        pods.extend(view.identities(match label {
+            Some((key, value)) => Selection::Label(name, key, value),
+            None => Selection::Namespace(name),
+        }));
+    }
+    pods.retain(|pod| !pod.is_finished && selects_pod(flow, &pod.labels));
+    pods
 }
 
 /// Returns the addresses of the group's hosts, and of its pods that have not terminated.

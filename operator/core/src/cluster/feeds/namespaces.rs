@@ -1,6 +1,7 @@
 //! Converts each namespace's pods and Services into what the feeds publish.
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::net::IpAddr;
 use std::sync::Arc;
 use std::time::Instant;
 
@@ -12,10 +13,15 @@ use crate::cluster::services::list_dnat_candidates;
 use crate::feed::{AdmittedWorkload, NamespaceState, is_node_ready, remaining_node_grace};
 use crate::migration::refused_sources::list_refused_sources;
 use crate::pods::network_policies::NamespacePolicies;
-use crate::pods::services::build_streamed_services;
+use crate::pods::services::{build_streamed_services, cluster_ips_of_service, load_balancer_ips};
 use crate::resources::filtering::enforces_network_policies;
 use crate::resources::group_member::pods::is_unready_only_for_member;
 use crate::resources::group_sharing::GroupKey;
+use crate::resources::strictness::is_routed;
+
+/// Number of one namespace's `externalIPs` that do not count as public. A tenant can list any
+/// address there, and every member gets them.
+const MAX_EXTERNAL_IPS: usize = 1024;
 
 /// What each namespace's state was built from.
 #[derive(Default)]
@@ -116,6 +122,20 @@ fn build_policies(view: &View<'_>, name: &str) -> NamespacePolicies {
     }
 }
 
+fn list_routed_addresses(view: &View<'_>, name: &str) -> Vec<IpAddr> {
+    let mut assigned = Vec::new();
+    let mut external = Vec::new();
+    for service in view.services(name) {
+        assigned.extend(cluster_ips_of_service(service));
+        assigned.extend(load_balancer_ips(service));
+        let listed = service.spec.iter().flat_map(|spec| &spec.external_ips).flatten();
+        external.extend(listed.filter_map(|address| address.parse::<IpAddr>().ok()));
+    }
+    assigned.extend(external.into_iter().take(MAX_EXTERNAL_IPS));
+    assigned.retain(|address| is_routed(*address));
+    assigned
+}
+
 /// `known` has the earlier results for the same settings.
 fn build_state(
     view: &View<'_>,
@@ -191,6 +211,7 @@ fn build_state(
         held_back: held_back.collect(),
         pods,
         services,
+        routed_addresses: list_routed_addresses(view, name),
         is_released,
         labels: view.known_labels(name),
         policies: Arc::default(),

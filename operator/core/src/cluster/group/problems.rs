@@ -9,6 +9,7 @@ use k8s_openapi::apimachinery::pkg::apis::meta::v1::Time;
 use k8s_openapi::jiff::Timestamp;
 use kube::ResourceExt;
 
+use crate::cluster::coverage::CoveragePlanner;
 use crate::cluster::groups;
 use crate::cluster::index::{Selection, View};
 use crate::health::{
@@ -48,6 +49,9 @@ pub(super) fn complete_health(
     check_spread(view, group, &mut subject.recorder(&mut problems));
     check_lost_namespaces(view, status, &mut problems);
     check_agents(view, group, &mut problems);
+    if let Some(coverage) = CoveragePlanner::new(view, group) {
+        coverage.add_problems(&mut problems);
+    }
     let mut next = health::complete(subject, &mut status.conditions, problems, &view.now.time());
     for problem in &mut next.problems {
         if [REASON_QUORUM_LOST, "RekeyOverdue"].contains(&problem.reason.as_str()) {

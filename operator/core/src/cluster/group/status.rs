@@ -4,8 +4,9 @@ use crds::policy::GroupPolicy;
 use crds::v1alpha1::{GetVpnGroup, GetVpnGroupStatus, LinkStatus, MigrationStatus};
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::Time;
 
+use crate::cluster::coverage::CoveragePlanner;
 use crate::cluster::groups::{RegisteredMembers, describe_waiting_deletion, list_members};
-use crate::cluster::groups::{default_ip_blocks, observe_announcements};
+use crate::cluster::groups::{default_ip_blocks, list_known_pod_families, observe_announcements};
 use crate::cluster::index::View;
 use crate::cluster::links::build_condition;
 use crate::feed::MembershipTopic;
@@ -90,6 +91,9 @@ pub(super) fn build_status(
         allowed_protocols: allowed_protocols(group).to_vec(),
         links,
         ip_blocks: default_ip_blocks(view, group),
+        known_pod_families: list_known_pod_families(view, group),
+        skipped_namespaces: CoveragePlanner::new(view, group)
+            .map_or_else(Vec::new, |coverage| coverage.list_skipped()),
         encrypted_namespaces: next_encrypted_namespaces(group, members, is_allowed),
         ..compute_status_with_conditions(inputs, conditions)
     };

@@ -1,6 +1,8 @@
 //! Finds how a group works together with the policies that the network enforces.
 
-use crds::v1alpha1::{Action, GetVpnGroup, IpBlockMatching, NetworkPolicyMode, TrafficRule};
+use crds::v1alpha1::{
+    Action, GetVpnGroup, IpBlockMatching, IpFamily, NetworkPolicyMode, TrafficRule,
+};
 use ipnet::IpNet;
 use kube::ResourceExt;
 
@@ -12,11 +14,13 @@ use crate::migration::announcements::{AnnouncementInputs, Member, current_step, 
 use crate::migration::plugin_policies::NamespacePods;
 use crate::objects::list_utils::{join_truncated, sorted_unique};
 use crate::pods::network_policies::transport::is_getvpn_policy;
+use crate::pods::node_context::pod_networks;
 use crate::resources::deletion::admits_pods;
 use crate::resources::group_sharing::GroupKey;
 use crate::resources::host;
 use crate::resources::pod_selection::is_gateway;
 use crate::resources::rule_expansion::multicast_destination;
+use crate::resources::strictness::{declared_networks, family_of, is_routed};
 use crate::workload::Identity;
 
 /// Returns the group's `status.ipBlocks`, or `None` until the operator has scanned the cluster.
@@ -33,6 +37,27 @@ pub fn default_ip_blocks(view: &View<'_>, group: &GetVpnGroup) -> Option<IpBlock
         found.serves_cilium_endpoints()
     };
     Some(if is_cilium { IpBlockMatching::ExceptPods } else { IpBlockMatching::AllAddresses })
+}
+
+/// Returns the group's `status.knownPodFamilies`. A pod's roster may lack the next pod or node, so
+/// a family counts only if every pod address is private or in a declared network.
+pub(in crate::cluster) fn list_known_pod_families(
+    view: &View<'_>,
+    group: &GetVpnGroup,
+) -> Vec<IpFamily> {
+    let declared = declared_networks(group);
+    let assigned: Vec<IpNet> = view.nodes().flat_map(pod_networks).collect();
+    let pods = view.namespace_names().flat_map(|name| view.peek_pods(name));
+    let pods = pods.filter(|pod| pod.holds_addresses());
+    let addresses = pods.flat_map(|pod| pod.addresses.iter().copied().map(IpNet::from));
+    let all = declared.iter().chain(&assigned);
+    let mut families = sorted_unique(all.map(|network| family_of(network.addr())));
+    for network in addresses.chain(assigned) {
+        if is_routed(network.addr()) && !declared.iter().any(|outer| outer.contains(&network)) {
+            families.retain(|family| *family != family_of(network.addr()));
+        }
+    }
+    families
 }
 
 /// Returns whether the group encrypts unicast with peers that it knows only by their address.

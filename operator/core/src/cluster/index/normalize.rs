@@ -4,7 +4,7 @@
 
 use crds::v1alpha1::{
     GetVpnGroup, GetVpnGroupStatus, GroupMember, GroupMemberStatus, HostStatus, KeyServersStatus,
-    LinkStatus, MigrationStatus, SecurityAssociation,
+    LinkStatus, MigrationStatus, Outsiders, SecurityAssociation,
 };
 use k8s_openapi::api::core::v1::{Node, NodeCondition, NodeStatus};
 
@@ -23,6 +23,7 @@ pub(super) fn group(mut group: GetVpnGroup) -> GetVpnGroup {
             flow_announcements: status.flow_announcements,
             allowed_protocols: status.allowed_protocols,
             ip_blocks: status.ip_blocks,
+            known_pod_families: status.known_pod_families,
             links: status.links.into_iter().map(link).collect(),
             conditions: status.conditions,
             key_servers: status.key_servers.filter(|servers| servers.formations_lost > 0).map(
@@ -45,6 +46,7 @@ pub(super) fn group(mut group: GetVpnGroup) -> GetVpnGroup {
             admissions: None,
             enforcement: Vec::new(),
             interruptions: Vec::new(),
+            skipped_namespaces: Vec::new(),
             health: None,
             on_deletion: None,
             members: None,
@@ -95,6 +97,8 @@ pub(super) fn member_settings(mut member: GroupMember) -> GroupMember {
             migration: status.migration.map(progress),
             leaving: status.leaving,
             network_policies: status.network_policies,
+            outsiders: Outsiders::Allow,
+            outgoing_plaintext: status.outgoing_plaintext,
             health: None,
             pods: None,
             unhealthy: Vec::new(),

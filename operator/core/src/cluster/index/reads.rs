@@ -31,6 +31,7 @@ pub(super) enum Key<'a> {
     AllNamespaces,
     Namespace(&'a str),
     Settings(&'a str),
+    NamespaceLifetime(&'a str),
     Members(&'a str),
     Participants(&'a str, &'a str),
     Admissions(&'a str, &'a str),
@@ -47,6 +48,8 @@ pub(super) enum Key<'a> {
     AllNodes,
     Node(&'a str),
     PluginPolicies,
+    /// The webhooks and the binding of the policy for new namespaces.
+    Admission,
     ServiceNetworks,
     /// By the name of a link's group.
     Contact(&'a str),

@@ -18,12 +18,13 @@ use super::address_rules::ListKey;
 use super::reads::{Key, Reads, Selection};
 use super::reports::ReportSource;
 use super::settings::ValidatedNamespace;
-use super::{Index, NamespaceIndex};
+use super::{Index, NamespaceIndex, NamespaceLifetime};
 use crate::cluster::{Now, Options};
 use crate::feed::{VacantAddress, is_node_ready};
 use crate::link::{self, site_state::Contact};
 use crate::migration::plugin_policies::PluginPolicies;
 use crate::objects::labels::{self, Labels};
+use crate::pods::namespace_protection::coverage::AdmissionScan;
 use crate::pods::services::{DnatCandidateService, SERVICE_NAME_LABEL};
 use crate::resources::group_sharing::GroupKey;
 use crate::traffic::edges::Owner;
@@ -75,6 +76,11 @@ impl<'a> View<'a> {
     pub fn namespace_labels(&self, name: &str) -> Option<&'a Labels> {
         self.read(Key::Namespace(name));
         self.index.namespace_labels.get(name).map(AsRef::as_ref)
+    }
+
+    pub fn namespace_lifetime(&self, name: &str) -> Option<&'a NamespaceLifetime> {
+        self.read(Key::NamespaceLifetime(name));
+        self.index.namespace_lifetimes.get(name).map(AsRef::as_ref)
     }
 
     /// Like [`Self::namespace_labels`], but falls back to `kubernetes.io/metadata.name`.
@@ -378,6 +384,12 @@ impl<'a> View<'a> {
     pub fn plugin_policies(&self) -> Option<&'a PluginPolicies> {
         self.read(Key::PluginPolicies);
         self.index.plugin_policies.as_deref()
+    }
+
+    /// Returns `None` before the leader's first scan.
+    pub fn admission(&self) -> Option<&'a AdmissionScan> {
+        self.read(Key::Admission);
+        self.index.admission.as_ref()
     }
 
     pub fn node(&self, name: &str) -> Option<&'a Node> {

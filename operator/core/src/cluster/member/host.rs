@@ -110,6 +110,7 @@ pub fn plan_host(
         pods: None,
         host: host_status,
         migration,
+        outsiders: accepted.as_ref().map(AcceptedMember::current_outsiders).unwrap_or_default(),
         exposure: accepted.as_ref().and_then(AcceptedMember::build_exposure_status),
         traffic: accepted.as_ref().and_then(|accepted| accepted.build_traffic_status(ledgers)),
         ..compute_status_with_conditions(&inputs, conditions)

@@ -139,14 +139,24 @@ impl Departure<'_> {
             .iter()
             .copied()
             .filter(|peer| !self.view.is_released(&peer.namespace().unwrap_or_default()));
-        let called = StrictPeers::find(&[self.member], staying).called;
-        let outage = format_problem_and_affected_objects(
-            "they have called namespaces with `outsiders: Deny` in the last hour",
-            called.iter().map(|name| format!("`{name}`")),
-        );
-        wait_for(outage.map(|outage| format!(
-            "{outage}; set `outsiders: Allow` there, or add `bypassPods` there and annotate this GroupMember `{UNPROTECT_ANNOTATION}={UNPROTECT_FORCE}`"
-        )))
+        let peers = StrictPeers::find(&[self.member], staying);
+        for (problem, affected, setting) in [
+            ("they have called namespaces with `outsiders: Deny`", peers.servers, "outsiders"),
+            (
+                "namespaces that forbid plaintext have called them",
+                peers.callers,
+                "outgoingPlaintext",
+            ),
+        ] {
+            let outage = format_problem_and_affected_objects(
+                &format!("{problem} in the last hour"),
+                affected.active.iter().map(|name| format!("`{name}`")),
+            );
+            wait_for(outage.map(|outage| format!(
+                "{outage}; set `{setting}: Allow` there, or add `bypassPods` there and annotate this GroupMember `{UNPROTECT_ANNOTATION}={UNPROTECT_FORCE}`"
+            )))?;
+        }
+        Ok(())
     }
 
     fn check_steps(&self) -> Check {

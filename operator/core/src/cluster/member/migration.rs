@@ -25,6 +25,7 @@ use crate::resources::deletion::should_leave;
 use crate::resources::group_member::pods::has_readiness_gate;
 use crate::resources::group_sharing::GroupKey;
 use crate::resources::host;
+use crate::resources::strictness::desired_outsiders;
 use crate::traffic::exposure;
 use crate::workload::{Kind, Workload};
 
@@ -71,11 +72,11 @@ impl AcceptedMember<'_> {
         !self.has_member_to_member_rule() && rules.any(|rule| rule.action == Action::Permit)
     }
 
-    fn is_for_pods(&self) -> bool {
+    pub(super) fn is_for_pods(&self) -> bool {
         self.member.spec.pod_selector.is_some() || !self.pods.is_empty()
     }
 
-    fn is_released(&self) -> bool {
+    pub(super) fn is_released(&self) -> bool {
         self.member.spec.host.is_none() && self.view.is_released(self.namespace())
     }
 
@@ -275,7 +276,8 @@ impl AcceptedMember<'_> {
         if status.is_some() && self.should_encrypt() && self.is_released() {
             return vec![migration::build_released_condition(CONDITION_MIGRATED)];
         }
-        if self.member.spec.outsiders == Outsiders::Deny && !self.has_member_to_member_rule() {
+        let outsiders = desired_outsiders(self.group, self.member);
+        if outsiders == Outsiders::Deny && !self.has_member_to_member_rule() {
             let message =
                 "`outsiders: Deny` has no effect; add a rule with `between: Members` to the group";
             return vec![ConditionUpdate::new(
@@ -286,6 +288,12 @@ impl AcceptedMember<'_> {
             )];
         }
         status.map(migration::build_migration_conditions).unwrap_or_default()
+    }
+
+    /// Returns the next `status.outsiders`.
+    pub(super) fn current_outsiders(&self) -> Outsiders {
+        let is_denied = pods::denies_non_members(self.group, self.member);
+        if is_denied { Outsiders::Deny } else { Outsiders::Allow }
     }
 
     pub(super) fn build_exposure_status(&self) -> Option<ExposureStatus> {

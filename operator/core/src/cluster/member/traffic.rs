@@ -57,7 +57,7 @@ impl AcceptedMember<'_> {
             }
             if pod.uses_host_network {
                 scope.host_network.push(&pod.name);
-            } else if pod.has_opted_out() {
+            } else {
                 scope.opted_out.push(&pod.name);
             }
         }
@@ -67,8 +67,13 @@ impl AcceptedMember<'_> {
     fn matches(&self, pod: &Identity) -> bool {
         let labels = pod.pod_labels();
         let selector = self.member.spec.pod_selector.as_ref();
-        (pod.uses_host_network || pod.has_opted_out())
-            && pod.role() != Some(labels::ROLE_KEY_SERVER)
+        // The label of a key server keeps any pod out of the group.
+        let is_left_out = if pod.role() == Some(labels::ROLE_KEY_SERVER) {
+            !pod.is_member_pod() && self.view.options().coverage.covers(self.namespace())
+        } else {
+            pod.uses_host_network || pod.has_opted_out()
+        };
+        is_left_out
             && (selector.is_some_and(|selector| selector.matches(&pod.labels))
                 || labels.member_names_from_annotation().contains(&&*self.member.name_any()))
     }

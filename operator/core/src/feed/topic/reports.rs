@@ -6,6 +6,7 @@ use std::net::IpAddr;
 use std::time::{Duration, Instant};
 
 use crds::feed::{PathReport, TrafficReport};
+use crds::plaintext::PlaintextReport;
 use crds::v1alpha1::MigrationStep;
 
 use super::MembershipTopic;
@@ -69,6 +70,7 @@ impl MembershipTopic {
             || report.denied_flows.len().max(report.plaintext_senders.len())
                 > TrafficReport::MAX_SAMPLES
             || list_named_peers(&report).count() > 2 * PathReport::MAX_LIST_LEN
+            || report.plaintext.iter().any(|limit| limit.blocked.len() > PlaintextReport::MAX_FLOWS)
         {
             return;
         }

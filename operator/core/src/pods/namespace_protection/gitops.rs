@@ -7,6 +7,7 @@ use serde::Deserialize;
 use serde_json::{Map, Value, json};
 
 use super::CREATED_BY_LABEL;
+use super::coverage::COVERED_ANNOTATION;
 use crate::link;
 use crate::objects::labels::{self, Labels};
 use crate::objects::list_utils::join;
@@ -18,7 +19,7 @@ const EXPORTED: &str = "getvpn-protect-dry-run";
 
 /// Labels and annotations that the cluster, a command or the tool that applies a manifest sets.
 /// An entry that ends with a slash is a prefix.
-const RUNTIME_KEYS: [&str; 25] = [
+const RUNTIME_KEYS: [&str; 26] = [
     "applyset.kubernetes.io/",
     "argocd.argoproj.io/installation-id",
     "argocd.argoproj.io/instance",
@@ -43,6 +44,7 @@ const RUNTIME_KEYS: [&str; 25] = [
     link::ABANDON_GENERATION_ANNOTATION,
     link::CUT_FLOWS_ANNOTATION,
     ALLOW_DELETION_ANNOTATION,
+    COVERED_ANNOTATION,
     UNPROTECT_ANNOTATION,
 ];
 const HELM_POLICY_ANNOTATION: &str = "helm.sh/resource-policy";

@@ -11,12 +11,15 @@ use kube::core::{Selector, SelectorExt as _};
 
 use crate::objects::labels::{self, Labels};
 
-/// The webhooks without which the API server refuses to create pods.
-#[derive(Debug, Default)]
-pub struct RequiredWebhooks(Vec<Webhook>);
+/// The admission webhooks that run behind a Service.
+#[derive(Debug, Default, PartialEq)]
+pub struct Webhooks(Vec<Webhook>);
 
-#[derive(Debug)]
+#[derive(Debug, PartialEq)]
 struct Webhook {
+    name: String,
+    /// Whether the API server refuses to create pods without it.
+    is_required: bool,
     /// The names of the webhook and its configuration, for messages.
     description: String,
     /// The namespace of the webhook's Service.
@@ -34,25 +37,24 @@ pub struct ControlPlane<'a> {
     pub group: &'a str,
 }
 
-impl RequiredWebhooks {
-    /// Selects the webhooks that run behind a Service, receive new pods and fail closed. Assumes
-    /// that their `matchConditions` hold.
+impl Webhooks {
+    /// Assumes that the `matchConditions` of each webhook hold.
     pub fn new(
         mutating: Vec<MutatingWebhookConfiguration>,
         validating: Vec<ValidatingWebhookConfiguration>,
     ) -> Self {
-        let mut required = Vec::new();
+        let mut served = Vec::new();
         // The two kinds have the same fields, but share no type.
         macro_rules! collect {
             ($kind:literal, $configurations:expr) => {
                 for configuration in $configurations {
                     let name = configuration.metadata.name.unwrap_or_default();
                     for webhook in configuration.webhooks.into_iter().flatten() {
-                        if let Some(service) = webhook.client_config.service
-                            && webhook.failure_policy.as_deref() != Some("Ignore")
-                            && webhook.rules.iter().flatten().any(matches_new_pods)
-                        {
-                            required.push(Webhook {
+                        if let Some(service) = webhook.client_config.service {
+                            served.push(Webhook {
+                                name: webhook.name.clone(),
+                                is_required: webhook.failure_policy.as_deref() != Some("Ignore")
+                                    && webhook.rules.iter().flatten().any(matches_new_pods),
                                 description: format!("`{}` of {} `{name}`", webhook.name, $kind),
                                 namespace: service.namespace,
                                 namespace_selector: webhook.namespace_selector,
@@ -65,13 +67,19 @@ impl RequiredWebhooks {
         }
         collect!("MutatingWebhookConfiguration", mutating);
         collect!("ValidatingWebhookConfiguration", validating);
-        Self(required)
+        Self(served)
+    }
+
+    /// Returns the name of a webhook that runs in `namespace`.
+    pub(super) fn find_served(&self, namespace: &str) -> Option<&str> {
+        let found = self.0.iter().find(|webhook| webhook.namespace == namespace)?;
+        Some(&found.name)
     }
 
     /// Returns one message, including the remedy, for each webhook in `namespace` that must admit
     /// getvpn's own pods.
     pub fn find_cycles(&self, namespace: &str, control_plane: ControlPlane<'_>) -> Vec<String> {
-        let served = self.0.iter().filter(|it| it.namespace == namespace);
+        let served = self.0.iter().filter(|it| it.is_required && it.namespace == namespace);
         let describe = |webhook: &Webhook| {
             let pods = control_plane.pods();
             let (pod_namespace, _) = pods.iter().find(|(namespace, pod)| {

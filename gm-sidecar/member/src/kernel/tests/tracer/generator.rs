@@ -152,6 +152,14 @@ impl Generator {
         pod.step = self.pick(&STEPS);
         pod.inherited_roster = self.rng.bool();
         pod.denies_outsiders = self.one_in(3);
+        if is_pod && self.rng.bool() {
+            let limit = serde_json::json!({
+                "enforced": self.pick(&["AllowPublic", "Deny"]),
+                "publicNetworks": ["0.0.0.0/0"], "internalNetworks": ["10.1.0.0/24"],
+                "exceptions": [{ "destination": "10.1.0.3/32", "protocol": "UDP" }],
+            });
+            pod.plaintext_limit = serde_json::from_value(limit).expect("a limit");
+        }
         let announcements =
             self.pick(&[None, Some(AnnouncementStep::Listening), Some(AnnouncementStep::Enforced)]);
         pod.announcements = announcements.map(AnnouncementSettings::new);
@@ -182,6 +190,7 @@ impl Generator {
         entry.serving.insert(endpoint);
         elements.frontends.set(frontend, Some(entry));
         elements.passed = Arc::new([address("10.96.0.10")].into());
+        elements.internal = Arc::new([address("10.2.0.1")].into());
         elements.resets = Arc::new([reset_connection()].into());
         for peer in PEERS.into_iter().filter(|peer| *peer != "192.0.2.1") {
             let member = Some(Peer::Member(self.pick(&STEPS)));

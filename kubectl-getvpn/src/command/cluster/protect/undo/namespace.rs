@@ -22,6 +22,7 @@ use operator_core::resources::group_sharing::GroupKey;
 use serde_json::json;
 
 use crate::cluster::connection::Connection;
+use crate::cluster::coverage::read_coverage;
 use crate::cluster::error::{ClusterError, is_forbidden};
 use crate::cluster::permissions::{Permissions, Scope};
 use crate::command::CommandError;
@@ -251,12 +252,8 @@ impl RemainingWork {
             );
         }
         if !self.is_released {
-            label_namespace(
-                namespaced,
-                namespace,
-                &json!({ labels::NAMESPACE_INJECTION_LABEL: null }),
-            )
-            .await?;
+            let labels = json!({ labels::NAMESPACE_INJECTION_LABEL: self.final_label().await? });
+            label_namespace(namespaced, namespace, &labels).await?;
         }
         if self.member.is_none() {
             return Ok(true);
@@ -300,11 +297,16 @@ impl RemainingWork {
         Ok(())
     }
 
-    /// Removes the release label. Injection stays off if the user's GroupMembers would otherwise
-    /// take the pods back.
+    /// Injection stays off if the user's GroupMembers or the operator would otherwise take the pods
+    /// back.
+    async fn final_label(&self) -> Result<Option<&'static str>, ClusterError> {
+        let is_covered = read_coverage(&self.namespaced).await?.covers(&self.namespaced.namespace);
+        Ok((self.keeps_group_members || is_covered).then_some(labels::INJECTION_DISABLED))
+    }
+
     async fn end_release(&self) -> Result<(), CommandError> {
         let name = &self.namespaced.namespace;
-        let injection = self.keeps_group_members.then_some(labels::INJECTION_DISABLED);
+        let injection = self.final_label().await?;
         let labels = json!({ RELEASED_LABEL: null, labels::NAMESPACE_INJECTION_LABEL: injection });
         label_namespace(&self.namespaced, name, &labels).await?;
         try_println!("namespace {name}: the release is finished");

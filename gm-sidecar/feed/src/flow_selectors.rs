@@ -10,7 +10,7 @@ use ipnet::IpNet;
 
 /// Converts configured flows to traffic selectors. Each combination of IP family, source port range
 /// and destination port range yields one selector.
-pub(crate) fn build_selectors(entries: &[FlowEntry]) -> Vec<Selector> {
+pub fn build_selectors(entries: &[FlowEntry]) -> Vec<Selector> {
     entries.iter().flat_map(flow_entry_to_selectors).collect()
 }
 
