@@ -51,6 +51,15 @@ fn member_settings_must_be_consistent() {
             &["spec.failClosed: `failClosed` may be set only when `failureMode` is 'FailClosed'"],
         ),
         case(
+            "a limit on plaintext requires FailClosed mode",
+            &base,
+            &[("/spec/outgoingPlaintext", json!("Deny"))],
+            &[("/spec/failureMode", json!("FailOpen")), ("/spec/outgoingPlaintext", json!("Deny"))],
+            &[
+                "spec.outgoingPlaintext: must be 'Allow' with `host`, or when `failureMode` is 'FailOpen'",
+            ],
+        ),
+        case(
             "no duplicates in keyServerOrder",
             &base,
             &[("/spec/keyServerOrder", json!([2, 0]))],

@@ -204,7 +204,7 @@ fn evaluates_to_true(expression: &str, object: &Value) -> bool {
 
 #[test]
 fn flux_expressions_report_expected_health_for_every_kind() {
-    let documents = read_documents("flux/cluster.yaml");
+    let documents = read_documents("flux/group.yaml");
     let checks: Vec<&Value> = documents
         .iter()
         .filter_map(|document| document["spec"]["healthCheckExprs"].as_array())
@@ -239,7 +239,7 @@ fn flux_expressions_report_expected_health_for_every_kind() {
 
 #[test]
 fn flux_applies_groups_before_protected_applications() {
-    let documents = read_documents("flux/cluster.yaml");
+    let documents = read_documents("flux/group.yaml");
     let excluding_kind = |kind: &str| {
         let mut documents = documents.iter();
         let found = documents.find(|document| {
@@ -267,6 +267,7 @@ fn both_examples_install_node_agents_in_a_namespace_that_admits_them() {
         ),
         (&flux[1]["spec"]["values"], &flux[0]["metadata"]),
     ] {
+        assert_eq!(values["protect"]["all"], true);
         assert_eq!(values["nodeAgent"]["enabled"], true);
         assert_eq!(namespace["labels"]["pod-security.kubernetes.io/enforce"], "privileged");
     }
@@ -274,7 +275,7 @@ fn both_examples_install_node_agents_in_a_namespace_that_admits_them() {
 
 #[test]
 fn flux_retries_within_seconds_and_keeps_the_namespace_that_helm_uninstalls_from() {
-    let documents = read_documents("flux/cluster.yaml");
+    let documents = ["flux/cluster.yaml", "flux/group.yaml"].map(read_documents).concat();
     for kustomization in documents.iter().filter(|document| document["kind"] == "Kustomization") {
         assert_eq!(kustomization["spec"]["retryInterval"], "10s");
     }

@@ -1,4 +1,4 @@
-# Installs the operator from the chart in your own repository.
+# Installs the operator from the chart in your own repository, and encrypts the whole cluster.
 apiVersion: argoproj.io/v1alpha1
 kind: Application
 metadata:
@@ -13,6 +13,11 @@ spec:
     helm:
       releaseName: getvpn
       valuesObject:
+        protect:
+          # Encrypts every namespace. Remove it to choose namespaces in Git, as group.yaml does.
+          all: true
+          # The tool that repairs getvpn must start without it. So must storage drivers and admission webhooks.
+          except: [argocd]
         global:
           # The registry that you pushed the images to.
           imageRegistry: registry.example.com

@@ -1,4 +1,5 @@
-# A protected namespace. Apply this once the operator's Application is healthy, because the CRDs and webhook must exist first.
+# Keeps the group and one namespace in Git, instead of `protect` in application.yaml.
+# Apply this once the operator's Application is healthy, because the CRDs and webhook must exist first.
 apiVersion: argoproj.io/v1alpha1
 kind: Application
 metadata:

@@ -29,6 +29,11 @@ spec:
   driftDetection:
     mode: enabled
   values:
+    protect:
+      # Encrypts every namespace. Remove it to choose namespaces in Git, as ../group.yaml does.
+      all: true
+      # The tool that repairs getvpn must start without it. So must storage drivers and admission webhooks.
+      except: [flux-system]
     global:
       # The registry that you pushed the images to.
       imageRegistry: registry.example.com
