@@ -108,7 +108,18 @@ impl Release {
                 .env("GETVPN_UPGRADE_FILES", new_artifacts)
                 .env("GETVPN_UPGRADE_VERSION", artifact_version(new_artifacts)?)
                 .env("NEXTEST_SUCCESS_OUTPUT", "final");
-            nextest.run(&format!("upgrade from {commit}"), &temp_cluster.configure_stage(stage))
+            nextest.run(&format!("upgrade from {commit}"), &temp_cluster.configure_stage(stage))?;
+
+            let is_latest = Release::all()?.last().is_some_and(|last| last.commit == *commit);
+            let load_images = "load the images of the new version";
+            if !(is_latest && run.check_command(load_images, &temp_cluster.xtask(&["install"]))?) {
+                return Ok(());
+            }
+            let stage = Stage::new("binary_id(e2e::cluster) & test(/^whole_cluster::/)")
+                .env("GETVPN_RELEASE_SOURCES", self.source_dir())
+                .env("NEXTEST_SUCCESS_OUTPUT", "final");
+            let name = format!("protect a whole cluster, and roll back to {commit}");
+            nextest.run(&name, &temp_cluster.configure_stage(stage))
         })
     }
 

@@ -46,16 +46,22 @@ pub struct Namespace<'a> {
 impl<'a> Namespace<'a> {
     /// Creates a namespace with sidecar injection enabled.
     pub fn new(cluster: &'a Cluster, name: &str) -> Result<Self> {
+        Self::create(cluster, name, json!({ "getvpn.dev/injection": "enabled" }))
+    }
+
+    /// Creates a namespace that has none of getvpn's labels.
+    pub fn without_labels(cluster: &'a Cluster, name: &str) -> Result<Self> {
+        Self::create(cluster, name, json!({}))
+    }
+
+    fn create(cluster: &'a Cluster, name: &str, mut labels: Value) -> Result<Self> {
         // Delete any namespace of the same name left by an earlier run.
         if cluster.json(&["namespace", name]).is_ok() {
             let delete = ["delete", "namespace", name, "--ignore-not-found"];
             cluster.kubectl(&[&delete[..], &["--timeout=300s"]].concat())?;
         }
-        let labels = json!({
-            "getvpn.dev/injection": "enabled",
-            "pod-security.kubernetes.io/enforce": "privileged",
-            "app.kubernetes.io/managed-by": MANAGED_BY,
-        });
+        labels["pod-security.kubernetes.io/enforce"] = json!("privileged");
+        labels["app.kubernetes.io/managed-by"] = json!(MANAGED_BY);
         let metadata = json!({ "name": name, "labels": labels });
         cluster
             .create(&json!({ "apiVersion": "v1", "kind": "Namespace", "metadata": metadata }))?;

@@ -10,6 +10,7 @@ mod command_line;
 mod commands;
 mod company_ca;
 mod compatibility;
+mod covered_namespaces;
 mod departures;
 mod diagnosis;
 mod emergency_exit;
@@ -34,6 +35,7 @@ mod node_failures;
 mod node_filter;
 mod node_members;
 mod outages;
+mod outgoing_plaintext;
 mod outsiders;
 mod pair_keys;
 mod plugin_policies;
@@ -57,6 +59,7 @@ mod uninstallation;
 mod upgrade;
 mod used_permissions;
 mod vm;
+mod whole_cluster;
 
 use e2e::cluster::NODES;
 

@@ -57,14 +57,14 @@ pub(super) async fn describe_outage_over_links(
 }
 
 pub(super) fn print_warnings(peers: &StrictPeers) {
-    for namespace in &peers.servers.namespaces {
+    if let Some(names) = join_truncated(peers.servers.namespaces.iter().cloned()) {
         runtime::print_error!(
-            "namespace {namespace} has `outsiders: Deny`, and will refuse connections from the unprotected pods"
+            "`outsiders: Deny` will refuse connections from the unprotected pods in: {names}"
         );
     }
-    for namespace in &peers.callers.namespaces {
+    if let Some(names) = join_truncated(peers.callers.namespaces.iter().cloned()) {
         runtime::print_error!(
-            "namespace {namespace} forbids outgoing plaintext, and will reach the unprotected pods only under `bypassPods`"
+            "`outgoingPlaintext` will drop connections to the unprotected pods, unless `bypassPods` allows them, in: {names}"
         );
     }
 }
