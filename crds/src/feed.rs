@@ -29,7 +29,7 @@ pub use peer_lists::{ListedPeer, PeerListId, PeerListReaders, PeerLists};
 pub use publisher::Publisher;
 pub use report::{
     DroppedFlow, ExposureReason, Flow, FlowDirection, LinkReport, MigrationProblem, PathReport,
-    TrafficReport,
+    PlaintextReport, TrafficReport,
 };
 pub use state::{
     Endpoint, FeedState, Frontend, LinkState, MigrationStep, PortMap, PortMapping, TopologyHints,

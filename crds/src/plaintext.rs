@@ -1,12 +1,11 @@
-//! The limit on the plaintext that a pod sends. The operator sets it, and the pod's member reports
-//! what it enforces and what a stricter limit would drop.
+//! The limit on the plaintext that a pod sends. The operator sets it, and the pod's member enforces
+//! it.
 
 use std::net::IpAddr;
 
 use ipnet::IpNet;
 use serde::{Deserialize, Serialize};
 
-use crate::feed::Flow;
 use crate::member_config::FlowEntry;
 
 /// Where a pod may open connections without encryption. The stricter value is the greater one.
@@ -49,30 +48,4 @@ impl PlaintextLimit {
         let contains = |network: &IpNet| network.contains(&address);
         self.public_networks.iter().any(contains) && !self.internal_networks.iter().any(contains)
     }
-}
-
-/// What a member has made of its [`PlaintextLimit`].
-#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
-#[serde(rename_all = "camelCase", default)]
-#[non_exhaustive]
-pub struct PlaintextReport {
-    /// The limit that the pod's kernel has.
-    #[serde(skip_serializing_if = "crate::is_default")]
-    pub enforced: OutgoingPlaintext,
-    /// The limit to which `blocked` and `is_incomplete` refer.
-    #[serde(skip_serializing_if = "crate::is_default")]
-    pub rehearsed: OutgoingPlaintext,
-    /// Some of the recent flows that `rehearsed` would drop.
-    #[serde(skip_serializing_if = "Vec::is_empty")]
-    pub blocked: Vec<Flow>,
-    /// Whether recent outbound flows did not fit into the kernel's sets.
-    #[serde(skip_serializing_if = "crate::is_default")]
-    pub is_incomplete: bool,
-}
-
-impl PlaintextReport {
-    /// The maximum length of `blocked`.
-    pub const MAX_FLOWS: usize = 8;
-    /// Time after its last packet for which a flow counts as recent, in seconds.
-    pub const RECENT_SECONDS: u32 = 300;
 }

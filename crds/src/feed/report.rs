@@ -11,6 +11,7 @@ use super::state::MigrationStep;
 use crate::is_default;
 use crate::member_config::Protocol;
 pub use crate::member_config::network_policies::FlowDirection;
+use crate::plaintext::OutgoingPlaintext;
 
 /// A pod's report to the operator. It lists the pod's unencrypted flows, and any problems that
 /// prevent turning encryption on or off.
@@ -65,7 +66,7 @@ pub struct TrafficReport {
     pub paths: Option<Box<PathReport>>,
     /// Absent if the member cannot limit its outgoing plaintext.
     #[serde(skip_serializing_if = "Option::is_none")]
-    pub plaintext: Option<crate::plaintext::PlaintextReport>,
+    pub plaintext: Option<Box<PlaintextReport>>,
 }
 
 impl TrafficReport {
@@ -204,6 +205,32 @@ impl DroppedFlow {
             None => self.port.to_string(),
         })
     }
+}
+
+/// What a member has made of its [`PlaintextLimit`](crate::plaintext::PlaintextLimit).
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "camelCase", default)]
+#[non_exhaustive]
+pub struct PlaintextReport {
+    /// The limit that the pod's kernel has.
+    #[serde(skip_serializing_if = "is_default")]
+    pub enforced: OutgoingPlaintext,
+    /// The limit to which `blocked` and `is_incomplete` refer.
+    #[serde(skip_serializing_if = "is_default")]
+    pub rehearsed: OutgoingPlaintext,
+    /// Some of the recent flows that `rehearsed` would drop.
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    pub blocked: Vec<Flow>,
+    /// Whether recent outbound flows did not fit into the kernel's sets.
+    #[serde(skip_serializing_if = "is_default")]
+    pub is_incomplete: bool,
+}
+
+impl PlaintextReport {
+    /// The maximum length of `blocked`.
+    pub const MAX_FLOWS: usize = 8;
+    /// Time after its last packet for which a flow counts as recent, in seconds.
+    pub const RECENT_SECONDS: u32 = 300;
 }
 
 /// The reason why a peer blocks the migration between plaintext and encryption.

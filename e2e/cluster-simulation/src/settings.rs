@@ -220,10 +220,15 @@ impl World {
     /// Checks the first packet of a new flow.
     fn probe(&mut self, client: usize, server: usize, effect: Effect) {
         let is_to_outsider = self.pods[server].kind == Kind::Outsider;
+        // Without a current feed, a host encrypts every new flow into the pod networks (ADR 24).
+        if is_to_outsider && self.pods[client].kind == Kind::Host {
+            return;
+        }
         let may_drop = effect == CallsNoOutsiders && self.pods[client].namespace == CHANGED;
         let is_from_outsider = self.pods[client].kind == Kind::Outsider;
         let may_refuse = effect == RefusesOutsiders && self.pods[server].namespace == CHANGED;
-        let problem = match self.try_connection(client, server, PORT) {
+        let (fate, is_accepted) = self.try_connection(client, server, PORT);
+        let problem = match (fate, is_accepted) {
             (_, is_accepted) if is_to_outsider => {
                 (!is_accepted && !may_drop).then_some("is dropped")
             }
@@ -237,7 +242,7 @@ impl World {
         };
         if let Some(problem) = problem {
             let [client, server] = [client, server].map(|pod| &self.pods[pod].name.name);
-            let detail = format!("a flow from {client} to {server} {problem}");
+            let detail = format!("a flow from {client} to {server} {problem}: {fate:?}");
             self.cx.fail(Invariant::SettingsDoOnlyWhatTheySay, detail);
         }
     }

@@ -9,9 +9,9 @@ use crds::Kind;
 
 /// How many packets of the fixed seeds each exception of the manual allows. The others allow none.
 const ALLOWED_PLAINTEXT: [(&str, u64); 3] = [
-    ("allowed: an unencrypted pod was deleted on an unready node", 661),
-    ("allowed: the leader did not see the pod leave", 65),
-    ("allowed: the sender has not yet learned that an unencrypted pod has gone", 17),
+    ("allowed: an unencrypted pod was deleted on an unready node", 650),
+    ("allowed: the leader did not see the pod leave", 68),
+    ("allowed: the sender has not yet learned that an unencrypted pod has gone", 16),
 ];
 
 /// Seeds in which two namespaces are protected while a roster is stale. Odd ones have public pods.

@@ -144,9 +144,9 @@ pub fn report_unencrypted_flows(
 mod tests {
     use ExposureReason::{Exception, Migrating, Outsider};
     use MigrationStep::{Bidirectional, InboundOnly, InboundOptional};
+    use crds::feed::PlaintextReport;
     use crds::feed::{DroppedFlow, MAX_REQUEST_BYTES, PathReport, Request, encode};
     use crds::member_config::network_policies::NetworkPolicies;
-    use crds::plaintext::PlaintextReport;
 
     use super::*;
 
@@ -260,7 +260,7 @@ mod tests {
         paths.unanswered = vec![(PEER, u32::MAX); PathReport::MAX_LIST_LEN];
         report.drops = vec![dropped; TrafficReport::MAX_SAMPLES - PathReport::MAX_LIST_LEN];
         report.plaintext_senders = vec![PEER; TrafficReport::MAX_SAMPLES];
-        let plaintext = report.plaintext.insert(PlaintextReport::default());
+        let plaintext = report.plaintext.insert(Box::<PlaintextReport>::default());
         plaintext.blocked = vec![flow(Migrating, u16::MAX); PlaintextReport::MAX_FLOWS];
         assert!((encode(&Request::Report(report)).len() as u64) < MAX_REQUEST_BYTES);
     }

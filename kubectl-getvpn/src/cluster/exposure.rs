@@ -160,9 +160,11 @@ impl PeerIndex {
         for (flow, address) in flows.iter().filter_map(|it| Some((it, it.peer.parse().ok()?))) {
             let peer = self.find_owner(address, &flow.last_seen_time);
             let ExposedFlow { direction, protocol_number, port, reason, .. } = *flow;
-            let key = (&flow.workload, reason, direction, peer.clone(), protocol_number, port);
             let backend = self.backends.get(&(address, port));
             let backend = backend.filter(|_| direction == FlowDirection::Outbound);
+            // A Service's other addresses need another kind of exception than its cluster IPs.
+            let server = (peer.clone(), backend.is_some());
+            let key = (&flow.workload, reason, direction, server, protocol_number, port);
             let row = rows.entry(key).or_insert_with(|| UnencryptedFlowRow {
                 is_unowned: !peer.is_pod && peer.name == flow.peer,
                 target_port: backend.map_or(port, |backend| backend.port),

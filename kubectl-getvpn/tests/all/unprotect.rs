@@ -221,7 +221,7 @@ fn unprotect_does_not_cut_pods_off_from_a_namespace_that_refuses_outsiders() {
         cluster.set(GROUP_MEMBER, json!({ "status": { "migration": null } }));
         cluster
     };
-    let warning = ["namespace data has `outsiders: Deny`"];
+    let warning = ["will refuse connections from the unprotected pods in: data"];
 
     for cluster in [
         start(GROUP_MEMBER, "web", "Outbound", "data/db", "Encrypted"),

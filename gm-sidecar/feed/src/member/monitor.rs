@@ -212,7 +212,7 @@ impl MemberFeed {
         let observed = now.duration_since(*self.monitor.observes_since.get_or_insert(now));
         seen.drops.truncate(if self.is_migrating() { TrafficReport::MAX_SAMPLES } else { 0 });
         let mut report = TrafficReport {
-            plaintext: Some(self.report_plaintext(&seen)),
+            plaintext: Some(Box::new(self.report_plaintext(&seen))),
             observed_seconds: u32::try_from(observed.as_secs()).unwrap_or(u32::MAX),
             seconds_since_overflow: seen.seconds_since_overflow,
             denies_outsiders: seen.denies_outsiders,

@@ -2,8 +2,8 @@
 
 use std::net::IpAddr;
 
-use crds::feed::{ExposureReason, Flow, FlowDirection, MigrationStep};
-use crds::plaintext::{OutgoingPlaintext, PlaintextLimit, PlaintextReport};
+use crds::feed::{ExposureReason, Flow, FlowDirection, MigrationStep, PlaintextReport};
+use crds::plaintext::{OutgoingPlaintext, PlaintextLimit};
 use crds::pod::PROBE_PORT;
 use gm_core::member::flow::ANY_PORT;
 use gm_core::member::traffic_plan::FlowAction;

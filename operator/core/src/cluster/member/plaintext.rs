@@ -4,8 +4,9 @@
 use std::collections::BTreeSet;
 
 use crds::enrolment::NodeLimitation;
-use crds::feed::{DroppedFlow, ExposureReason, Flow, FlowDirection, TrafficReport};
-use crds::plaintext::PlaintextReport;
+use crds::feed::{
+    DroppedFlow, ExposureReason, Flow, FlowDirection, PlaintextReport, TrafficReport,
+};
 use crds::v1alpha1::{
     BlockedFlows, FailureMode, IpFamily, MigrationStatus, MigrationStep, OutgoingPlaintext,
     Problem, Rehearsal, Severity,
@@ -120,7 +121,7 @@ impl AcceptedMember<'_> {
         }
         check(REASON_PLAINTEXT_IN_USE, "it would drop these flows", blocked)?;
         let has = |report: Option<&TrafficReport>, test: &dyn Fn(&PlaintextReport) -> bool| {
-            report.is_some_and(|report| report.plaintext.as_ref().is_some_and(test))
+            report.is_some_and(|report| report.plaintext.as_deref().is_some_and(test))
         };
         let overflowing = self.name_pods(|report| has(report, &|report| report.is_incomplete));
         check(REASON_PLAINTEXT_IN_USE, "these pods have too many flows to list", overflowing)?;

@@ -5,8 +5,7 @@ use std::collections::BTreeSet;
 use std::net::IpAddr;
 use std::time::{Duration, Instant};
 
-use crds::feed::{PathReport, TrafficReport};
-use crds::plaintext::PlaintextReport;
+use crds::feed::{PathReport, PlaintextReport, TrafficReport};
 use crds::v1alpha1::MigrationStep;
 
 use super::MembershipTopic;
