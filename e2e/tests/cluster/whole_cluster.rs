@@ -124,6 +124,21 @@ fn install(cluster: &Cluster) -> Result<String> {
     helm(cluster, &[&arguments[..], &["--set", &own]].concat())
 }
 
+/// The earlier leader may still run when Helm returns.
+fn check_minimum_from_the_start(cluster: &Cluster) {
+    let namespace = Namespace::without_labels(cluster, "e2e-prompt").expect("a namespace");
+    let first = Cluster::wait_for("its first status", TIMEOUT, || {
+        let status = namespace.json(&[PROTECTED])?["status"].take();
+        Ok((status["observedGeneration"] == 1).then_some(status))
+    });
+    assert_eq!(first.expect("a GroupMember")["outgoingPlaintext"], "AllowPublic");
+
+    let pod = member_pod("on-host", "none", NODES[0], &["sleep", "86400"], "  hostNetwork: true");
+    namespace.apply(&pod).expect("applied");
+    namespace.wait_for_pod_ready("on-host", TIMEOUT).expect("ready");
+    assert!(!run(&namespace, "diagnose").1.contains("NoSidecar"));
+}
+
 /// A webhook that appears later takes no namespace out, and its cycle names the exception.
 fn check_later_webhook(namespace: &Namespace<'_>) {
     let cluster = namespace.cluster;
@@ -204,7 +219,12 @@ fn one_helm_install_encrypts_running_new_and_recreated_namespaces() {
     driver.kubectl(&["delete", "pod", "plugin"]).expect("deleted");
     driver.apply(&plain_pod("other")).expect("a skipped namespace is not blocked");
 
+    let patch = r#"{"spec":{"migration":{"holdSeconds":3}}}"#;
+    let patch =
+        ["-n", OPERATOR_NAMESPACE, "patch", "getvpngroup/cluster", "--type=merge", "-p", patch];
+    cluster.kubectl(&patch).expect("a shorter rehearsal");
     change_values(cluster, "protect.outgoingPlaintext=AllowPublic,protect.outsiders=Deny");
+    check_minimum_from_the_start(cluster);
     for namespace in [&front, &shop] {
         wait_for_condition(namespace, PROTECTED, "PlaintextForbidden", r#""status":"True""#);
         wait_for_condition(namespace, PROTECTED, "Migrated", "Strict");

@@ -37,8 +37,10 @@ pub async fn collect_pod_and_operator_state(
 ) -> Result<bool, ClusterError> {
     let without_role = ListParams::default()
         .labels(&format!("!{}", labels::ROLE_LABEL))
-        // A pod without an address sends nothing.
-        .fields("status.phase!=Succeeded,status.phase!=Failed,status.podIP!=")
+        // A pod without an address sends nothing, and one with the node's cannot be a member.
+        .fields(
+            "status.phase!=Succeeded,status.phase!=Failed,status.podIP!=,spec.hostNetwork!=true",
+        )
         // Read from the API server's watch cache, because there may be many pods.
         .match_any();
     let pods =

@@ -110,7 +110,12 @@ async fn cover_namespaces(context: &Context) -> Vec<Error> {
     let operator_namespace = &context.arguments.namespace;
     if let Some(group) = context.cache.groups.get(operator_namespace, DEFAULT_GROUP_NAME) {
         let settings = coverage::build_settings_patch(&context.arguments.protect, &group);
+        let has_changes = settings.is_some();
         let mut errors = Vec::from_iter(patch_group(context, settings).await.err());
+        // A new namespace must find the minimum in the cache. The group's watch starts the next pass.
+        if has_changes && errors.is_empty() {
+            return errors;
+        }
         errors.extend(coverage::label_namespaces(context, &group).await);
         return errors;
     }

@@ -20,9 +20,13 @@ has the same definition in operator/core/src/pods/namespace_protection/coverage.
 ({{ last . }}.matches('^({{ $covered }})$') && !{{ last . }}.matches('^({{ $excepted }})$'))
 {{- end }}
 
-{{/* The name changes with the coverage, so that the binding's creation time says since when this coverage applies. */}}
+{{/*
+The name changes with the values. The binding's creation time thus says since when they apply, and an operator that still
+has the earlier ones labels no namespace.
+*/}}
 {{- define "getvpn.coverageBinding" -}}
-getvpn-unlabelled-namespaces-{{ include "getvpn.isCovered" (list . "") | sha256sum | trunc 8 }}
+{{- $minimum := list (.Values.protect).outsiders (.Values.protect).outgoingPlaintext | compact | join "," -}}
+getvpn-unlabelled-namespaces-{{ print (include "getvpn.isCovered" (list . "")) $minimum | sha256sum | trunc 8 }}
 {{- end }}
 
 {{/* Returns a CEL expression that says whether the requester may edit a group. Takes (list namespace name), both in CEL. */}}

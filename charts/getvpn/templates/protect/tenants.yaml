@@ -1,6 +1,6 @@
 {{- if include "getvpn.coveredPatterns" . }}
 {{- $home := printf "'%s'" .Release.Namespace }}
-{{- $remedy := "the chart's `protect` values cover this namespace, and `protect.except` leaves it out" }}
+{{- $remedy := "the chart's `protect` values cover this namespace until it is added to `protect.except`" }}
 # In a covered namespace, getvpn's labels belong to those who may edit the group.
 apiVersion: admissionregistration.k8s.io/v1
 kind: ValidatingAdmissionPolicy

@@ -42,7 +42,7 @@ spec:
     - expression: >-
         params.metadata.name != '{{ $binding }}'
         || timestamp(string(dyn(namespaceObject.metadata).creationTimestamp)) < timestamp(string(dyn(params.metadata).creationTimestamp))
-      message: "the chart's `protect` values cover this namespace, and getvpn's operator has not labelled it yet; create the pod again in a moment. If this lasts, `kubectl getvpn diagnose -A` shows why, and `protect.except` leaves the namespace out"
+      message: "the chart's `protect` values cover this namespace, and getvpn's operator has not labelled it yet; create the pod again in a moment. If this lasts, `kubectl getvpn diagnose -A` shows why; to leave the namespace out, add it to `protect.except`"
       reason: Forbidden
 ---
 apiVersion: admissionregistration.k8s.io/v1

@@ -28,7 +28,7 @@ impl OperatorObjects {
     pub fn check(&self, namespace: &str, now: i64) -> Option<Problem> {
         let error = |reason: &str, message: String, remedy: &str| {
             let message = format!(
-                "{message}: conditions may be stale, and new pods may start without a member, unencrypted"
+                "{message}: conditions may be stale, and new pods are refused or start without a member, unencrypted"
             );
             Some(Problem::new(
                 Severity::Error,

@@ -11,18 +11,24 @@ use serde_json::{Value, json};
 
 use super::UnencryptedFlowRow;
 
-/// Builds the strictest `outgoingPlaintext`, and the exceptions, that let these outbound flows pass.
-/// A flow with a member that migrates needs none, because the limit waits for it.
+/// Builds the exceptions that let these outbound flows pass under `desired`. For `Allow`, it also
+/// chooses a limit. A flow with a member that migrates needs none, because the limit waits for it.
 pub fn build_outgoing_spec(
     rows: &[UnencryptedFlowRow],
+    desired: OutgoingPlaintext,
     may_be_public: impl Fn(IpAddr) -> bool,
 ) -> BTreeMap<&'static str, Value> {
     let lasting = rows.iter().filter(|row| row.reason != ExposureReason::Migrating);
     let (public, internal): (Vec<_>, Vec<_>) = lasting.partition(|row| {
-        row.is_unowned && row.addresses.iter().all(|address| may_be_public(*address))
+        desired != OutgoingPlaintext::Deny
+            && row.is_unowned
+            && row.addresses.iter().all(|address| may_be_public(*address))
     });
-    let limit =
-        if public.is_empty() { OutgoingPlaintext::Deny } else { OutgoingPlaintext::AllowPublic };
+    let limit = match desired {
+        OutgoingPlaintext::Allow if public.is_empty() => OutgoingPlaintext::Deny,
+        OutgoingPlaintext::Allow => OutgoingPlaintext::AllowPublic,
+        chosen => chosen,
+    };
     let lists = build_bypass_entries(internal).into_iter();
     let mut spec: BTreeMap<_, _> = lists.map(|(field, entries)| (field, json!(entries))).collect();
     spec.insert("outgoingPlaintext", json!(limit));
@@ -178,7 +184,13 @@ mod tests {
             )
         });
         let rows = index.aggregate_flows(&flows);
-        let spec = json!(build_outgoing_spec(&rows, is_routed));
+        let propose = |rows, desired| json!(build_outgoing_spec(rows, desired, is_routed));
+        let chosen = propose(&[], OutgoingPlaintext::AllowPublic);
+        assert_eq!(chosen, json!({ "outgoingPlaintext": "AllowPublic" }));
+        let chosen = propose(&rows, OutgoingPlaintext::Deny);
+        assert_eq!(chosen["outgoingPlaintext"], "Deny");
+        assert!(chosen["bypass"].to_string().contains("198.51.100.1/32"), "{chosen}");
+        let spec = propose(&rows, OutgoingPlaintext::Allow);
         assert_eq!(spec["outgoingPlaintext"], "AllowPublic");
         assert_eq!(spec["bypassPods"][0]["podSelector"], json!({ "matchLabels": { "app": "db" } }));
         assert_eq!(spec["bypassPods"][0]["destinationPorts"], json!(["5432"]));

@@ -22,6 +22,7 @@ use tokio::time::Instant;
 use super::ClusterSession;
 use super::logs::build_log_tail_params;
 use crate::cluster::connection::Connection;
+use crate::cluster::coverage::read_coverage;
 use crate::cluster::diagnosis::{self, NamespaceSnapshot, Resource, diagnose, has_drops};
 use crate::cluster::error::{ClusterError, describe_api_error};
 use crate::cluster::installation::Installation;
@@ -167,6 +168,11 @@ impl ClusterSession {
             related.extend(
                 diagnosis_context::find_namespaces_of_allowing_groups(&self.connection).await,
             );
+            // The default group reports why a covered namespace has not joined it.
+            let coverage = read_coverage(&self.connection).await?;
+            if coverage.covers(&self.connection.namespace) {
+                related.push(coverage.operator_namespace);
+            }
         }
         related.retain(|it| !snapshots.contains_key(it));
         for namespace in sorted_unique(related) {

@@ -4,12 +4,16 @@ use std::collections::BTreeMap;
 use std::process::ExitCode;
 
 use crds::feed::Treatment;
-use crds::v1alpha1::{Edge, ExposureReason, ExposureStatus, FlowDirection, GroupMember};
+use crds::v1alpha1::{
+    Edge, ExposureReason, ExposureStatus, FlowDirection, GroupMember, OutgoingPlaintext,
+};
 use kube::ResourceExt;
 use kube::api::ListParams;
 use operator_core::objects::list_utils::sorted_unique;
 use operator_core::resources::group_sharing::GroupKey;
-use operator_core::resources::strictness::build_public_networks;
+use operator_core::resources::strictness::{
+    build_public_networks, current_outgoing_plaintext, desired_outgoing_plaintext,
+};
 use serde_json::{Value, json};
 
 use super::ClusterSession;
@@ -42,7 +46,11 @@ impl ClusterSession {
                 .extract_if(.., |row| if_strict && is_for_pods && row.is_outgoing_plaintext())
                 .collect();
             rows.retain(|it| !if_strict || it.is_inbound_from_non_member());
-            let outgoing_spec = self.propose_limit(member, &outgoing).await;
+            let (desired, outgoing_spec) = if if_strict && is_for_pods {
+                self.propose_limit(member, &outgoing).await
+            } else {
+                Default::default()
+            };
             let exceptions = if if_strict { build_bypass_entries(&rows) } else { BTreeMap::new() };
             let mut page = format!(
                 "GroupMember {}: {}\n",
@@ -50,11 +58,15 @@ impl ClusterSession {
                 describe_monitoring_coverage(status)
             );
             if !outgoing.is_empty() {
-                page += "\n`outgoingPlaintext: Deny` drops these flows:\n\n";
+                page += "\nThese outgoing flows are not encrypted:\n\n";
                 page += &render_flow_table(&outgoing, &[], true);
                 page += "\nTo forbid all other outgoing plaintext, merge this into the GroupMember's `spec`:\n\n";
                 page += &render_structured(OutputFormat::Yaml, &outgoing_spec);
-                page += "\n`outsiders: Deny` refuses these flows:\n\n";
+            } else if desired > OutgoingPlaintext::Allow && status.is_some() {
+                page += "\n`outgoingPlaintext` drops no flow, and needs no exception.\n";
+            }
+            if status.is_some() && (!outgoing.is_empty() || desired > OutgoingPlaintext::Allow) {
+                page += "\nIf you also set `outsiders: Deny`, it refuses these flows:\n\n";
             }
             if status.is_some() {
                 let traffic = member.status.as_ref().and_then(|it| it.traffic.as_ref());
@@ -101,20 +113,21 @@ impl ClusterSession {
         Ok(ExitCode::SUCCESS)
     }
 
+    /// Returns the limit that the GroupMember asks for, and the `spec` that lets `rows` pass.
     async fn propose_limit(
         &self,
         member: &GroupMember,
         rows: &[UnencryptedFlowRow],
-    ) -> BTreeMap<&'static str, Value> {
+    ) -> (OutgoingPlaintext, BTreeMap<&'static str, Value>) {
         let key = GroupKey::from_member(member);
         // A tenant may not read the group. The rehearsal then names what this misses.
-        let group = if rows.is_empty() {
-            None
-        } else {
-            get_group(&self.connection.with_namespace(key.namespace), key.name).await.ok()
+        let group = get_group(&self.connection.with_namespace(key.namespace), key.name).await.ok();
+        let desired = match &group {
+            Some(group) => desired_outgoing_plaintext(group, member),
+            None => member.spec.outgoing_plaintext.max(current_outgoing_plaintext(member)),
         };
         let networks = build_public_networks(&Vec::from_iter(&group));
-        build_outgoing_spec(rows, |address| networks.may_be_public(address))
+        (desired, build_outgoing_spec(rows, desired, |address| networks.may_be_public(address)))
     }
 
     /// Builds an index from IP address to pod, Service or node name. Objects that cannot be listed

@@ -19,6 +19,7 @@ use crate::pods::namespace_protection::{
     DEFAULT_GROUP_MEMBER_NAME, DEFAULT_GROUP_NAME, GroupName, NamespaceProtection,
     conflicts_with_protect,
 };
+use crate::resources::deletion::ALLOW_DELETION_ANNOTATION;
 use crate::resources::group_sharing::GroupKey;
 use crate::resources::rule_expansion::multicast_destination;
 
@@ -119,6 +120,18 @@ impl<'a> CoveragePlanner<'a> {
                 "apply the chart again; this is normal for a moment while those values change",
             );
         }
+        // Its pods keep it from going, and covered namespaces keep their pods.
+        if self.group.metadata.deletion_timestamp.is_some() {
+            let remedy = format!(
+                "annotate it `{ALLOW_DELETION_ANNOTATION}=true`; the operator then creates it again, and members keep their keys meanwhile"
+            );
+            Recorder::new("GetVpnGroup", DEFAULT_GROUP_NAME, problems).add_error(
+                REASON_WAITING,
+                "the group is being deleted, so new namespaces that the chart covers can start no pods",
+                &remedy,
+            );
+            return;
+        }
         for (name, need) in self.list_needs() {
             let except = self.view.options().coverage.describe_exception(name);
             let created = self.view.namespace_lifetime(name).and_then(|life| life.created.as_ref());
@@ -137,6 +150,8 @@ impl<'a> CoveragePlanner<'a> {
                         format!("namespace `{name}` is not protected, because it {reason}");
                     let remedy = if name.starts_with("kube-") {
                         except
+                    } else if self.view.is_released(name) {
+                        format!("finish with `kubectl getvpn unprotect namespace {name}`")
                     } else {
                         format!("{except}, or run `kubectl getvpn protect namespace {name}`")
                     };

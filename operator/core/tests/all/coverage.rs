@@ -153,6 +153,12 @@ fn no_namespace_is_labelled_before_its_prerequisites() {
     covered.scan(None, &[]);
     assert_eq!(covered.list_unlabelled(), [""; 0]);
     assert!(covered.reconcile()[0].starts_with("Error: the policy's binding"));
+
+    let mut covered = start(true);
+    covered.group.metadata.deletion_timestamp = serde_json::from_value(json!(INSTALLED)).ok();
+    assert_eq!(covered.list_unlabelled(), [""; 0]);
+    let health = plan_group(&mut covered.cluster, &covered.group).health;
+    assert!(json!(health).to_string().contains("the operator then creates it again"), "{health:?}");
 }
 
 #[test]

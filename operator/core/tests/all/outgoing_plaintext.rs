@@ -69,7 +69,7 @@ fn the_limit_follows_its_rehearsal_and_the_condition_follows_the_pods() {
     let rows = [
         (json!({}), "Deny", "Rehearsing", "confirmation of: `web-3`"),
         (json!({ "report": null }), "Allow", "Rehearsing", "flows of: `web-3`"),
-        (json!({ "report": { "observedSeconds": 1 } }), "Allow", "Rehearsing", "watching"),
+        (json!({ "report": { "observedSeconds": 200 } }), "Allow", "Rehearsing", "watching"),
         (json!({ "report": blocked }), "Allow", "PlaintextInUse", "`10.1.0.7` TCP 80 (does not encrypt yet)"),
         (json!({ "report": { "plaintext": { "isIncomplete": true } } }), "Allow", "PlaintextInUse", "too many"),
         (json!({ "report": blocked, "member": spec(json!({ "activePlaintext": "Cut" })) }), "Deny", "Rehearsing", ""),

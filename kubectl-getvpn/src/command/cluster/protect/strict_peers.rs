@@ -28,12 +28,12 @@ pub(super) fn describe_outage(peers: &StrictPeers) -> Option<String> {
     let mut outages = Vec::new();
     if let Some(connections) = join_truncated(peers.servers.connections.iter().cloned()) {
         outages.push(format!(
-            "`outsiders: Deny` would refuse connections that were used in the last hour: {connections}. Set `outsiders: Allow` in the servers' GroupMember, unprotect their namespace too, or add `bypassPods` there and pass `--force`"
+            "`outsiders: Deny` would refuse connections that were used in the last hour: {connections}. Set `outsiders: Allow` in the servers' GroupMember and in the group's `minimum`, unprotect their namespace too, or add `bypassPods` there and pass `--force`"
         ));
     }
     if let Some(connections) = join_truncated(peers.callers.connections.iter().cloned()) {
         outages.push(format!(
-            "`outgoingPlaintext` would cut off callers that connected in the last hour: {connections}. Set `outgoingPlaintext: Allow` in the callers' GroupMember, unprotect their namespace too, or add `bypassPods` there and pass `--force`"
+            "`outgoingPlaintext` would cut off callers that connected in the last hour: {connections}. Set `outgoingPlaintext: Allow` in the callers' GroupMember and in the group's `minimum`, unprotect their namespace too, or add `bypassPods` there and pass `--force`"
         ));
     }
     (!outages.is_empty()).then(|| outages.join(".\n"))

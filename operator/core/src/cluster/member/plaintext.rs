@@ -30,6 +30,9 @@ use crate::resources::strictness::{
 use crate::traffic::drops::DropKind;
 use crate::workload::Workload;
 
+/// With the default `migration.holdSeconds`, a rehearsal takes five minutes.
+const HOLDS_PER_REHEARSAL: u32 = 10;
+
 /// The reason of the condition, and its message.
 type Obstacle = (&'static str, String);
 
@@ -81,7 +84,7 @@ impl AcceptedMember<'_> {
             && !should_leave(self.member);
         let condition = is_requested.then(|| {
             match rehearsal.and_then(|()| self.check_guarantee(limit, migration)) {
-                Ok(()) => build_true_condition(limit),
+                Ok(()) => build_true_condition(limit, limit > self.member.spec.outgoing_plaintext),
                 Err((reason, message)) => {
                     ConditionUpdate::new(CONDITION_PLAINTEXT_FORBIDDEN, false, reason, message)
                 }
@@ -131,14 +134,20 @@ impl AcceptedMember<'_> {
         check(REASON_REHEARSING, "waiting for the flows of", silent)?;
 
         let hold = self.group.spec.migration.as_ref().map_or(0, |spec| spec.hold_seconds);
-        let seconds = hold.max(FLOW_REPORT_SECONDS).unsigned_abs();
+        let hold = hold.max(FLOW_REPORT_SECONDS).unsigned_abs();
+        // Unlike a step of a migration, the limit is not rolled back when it drops a rare flow.
+        let seconds = hold.saturating_mul(HOLDS_PER_REHEARSAL).min(PlaintextReport::RECENT_SECONDS);
+        let seconds = seconds.max(hold);
         let observed = reports.iter().filter_map(|(pod, _)| {
             let (report, age) = self.pod_state(pod)?.report?;
             // A member reports at once if a flow appears.
             Some(u64::from(report.observed_seconds) + age.as_secs())
         });
         if observed.max().is_some_and(|observed| observed < seconds.into()) {
-            return Err((REASON_REHEARSING, format!("watching the flows for {seconds} s")));
+            let message = format!(
+                "watching the flows of a pod for {seconds} s; `activePlaintext: Cut` skips this"
+            );
+            return Err((REASON_REHEARSING, message));
         }
         if is_rehearsal {
             let message = "the rehearsal found no flow that it would drop".to_owned();
@@ -256,13 +265,19 @@ impl AcceptedMember<'_> {
     }
 }
 
-fn build_true_condition(limit: OutgoingPlaintext) -> ConditionUpdate {
+fn build_true_condition(limit: OutgoingPlaintext, is_minimum: bool) -> ConditionUpdate {
     let message = if limit == OutgoingPlaintext::AllowPublic {
         "the pods open unencrypted connections only to public addresses, and under exceptions"
     } else {
         "the pods open unencrypted connections only under exceptions"
     };
-    ConditionUpdate::new(CONDITION_PLAINTEXT_FORBIDDEN, true, "Enforced", message)
+    let source = if is_minimum { ", as the group's `minimum` requires" } else { "" };
+    ConditionUpdate::new(
+        CONDITION_PLAINTEXT_FORBIDDEN,
+        true,
+        "Enforced",
+        format!("{message}{source}"),
+    )
 }
 
 /// A tenant can read the result, so it names the peer only by its address.
