@@ -133,8 +133,8 @@ fn check_minimum_from_the_start(cluster: &Cluster) {
     });
     assert_eq!(first.expect("a GroupMember")["outgoingPlaintext"], "AllowPublic");
 
-    let pod = member_pod("on-host", "none", NODES[0], &["sleep", "86400"], "  hostNetwork: true");
-    namespace.apply(&pod).expect("applied");
+    let pod = member_pod("on-host", "none", NODES[0], &["sleep", "86400"], "");
+    namespace.apply(&(pod + "  hostNetwork: true\n")).expect("applied");
     namespace.wait_for_pod_ready("on-host", TIMEOUT).expect("ready");
     assert!(!run(&namespace, "diagnose").1.contains("NoSidecar"));
 }

@@ -144,8 +144,9 @@ pub fn report_unencrypted_flows(
 mod tests {
     use ExposureReason::{Exception, Migrating, Outsider};
     use MigrationStep::{Bidirectional, InboundOnly, InboundOptional};
-    use crds::feed::PlaintextReport;
-    use crds::feed::{DroppedFlow, MAX_REQUEST_BYTES, PathReport, Request, encode};
+    use crds::feed::{
+        DroppedFlow, MAX_REQUEST_BYTES, PathReport, PlaintextReport, Request, encode,
+    };
     use crds::member_config::network_policies::NetworkPolicies;
 
     use super::*;
