@@ -156,6 +156,8 @@ fn no_namespace_is_labelled_before_its_prerequisites() {
 
     let mut covered = start(true);
     covered.group.metadata.deletion_timestamp = serde_json::from_value(json!(INSTALLED)).ok();
+    covered.group.metadata.finalizers =
+        Some(vec![operator_core::objects::labels::FINALIZER.into()]);
     assert_eq!(covered.list_unlabelled(), [""; 0]);
     let health = plan_group(&mut covered.cluster, &covered.group).health;
     assert!(json!(health).to_string().contains("the operator then creates it again"), "{health:?}");
