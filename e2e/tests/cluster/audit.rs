@@ -205,6 +205,19 @@ fn check_jobs(cluster: &Cluster) -> Result<()> {
     Ok(())
 }
 
+/// Restarts both nodes and the control plane, so that all are down at the same time.
+pub(crate) fn cut_power(cluster: &Cluster) -> Result<()> {
+    let paths = &cluster.paths;
+    e2e_cluster::up::reboot(paths, NODES[0], || {
+        let restart_control_plane = || {
+            for name in ["etcd", "kube-apiserver"] {
+                e2e_cluster::up::restart_component(paths, "control", name).expect("restarted");
+            }
+        };
+        e2e_cluster::up::reboot(paths, NODES[1], restart_control_plane).expect("started");
+    })
+}
+
 fn protect_all_and_start_cold(cluster: &Cluster, quickstart: &Quickstart<'_>) -> Result<()> {
     quickstart.apply()?;
     let (code, output) = run(cluster, "protect --all --except default")?;
@@ -215,15 +228,7 @@ fn protect_all_and_start_cold(cluster: &Cluster, quickstart: &Quickstart<'_>) ->
     ensure!(code == 0 && output.contains("To be protected: data, front, shop."));
     ensure!(output.contains(&format!("Skipping {OPERATOR_NAMESPACE}")));
 
-    let paths = &cluster.paths;
-    e2e_cluster::up::reboot(paths, NODES[0], || {
-        let restart_control_plane = || {
-            for name in ["etcd", "kube-apiserver"] {
-                e2e_cluster::up::restart_component(paths, "control", name).expect("restarted");
-            }
-        };
-        e2e_cluster::up::reboot(paths, NODES[1], restart_control_plane).expect("started");
-    })?;
+    cut_power(cluster)?;
     Cluster::wait_for("the application", 2 * TIMEOUT, || {
         let request = ["timeout", "5", "wget", "-qO-", "http://web.front/hostname"];
         cluster.exec("data", "db-0", "db", &request).map(Some)

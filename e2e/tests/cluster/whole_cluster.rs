@@ -12,6 +12,7 @@ use e2e::cluster::{
 use serde_json::{Value, json};
 
 use crate::NODES;
+use crate::audit::cut_power;
 use crate::command_line::Plugin;
 use crate::load::{self, Load};
 use crate::shared_group::wait_for_condition;
@@ -246,16 +247,7 @@ fn one_helm_install_encrypts_running_new_and_recreated_namespaces() {
     });
     let all = [&front, &later[0], &later[1]];
     assert_encrypted_during(cluster, "a power cut", |capture| {
-        let paths = &cluster.paths;
-        e2e_cluster::up::reboot(paths, NODES[0], || {
-            let restart_control_plane = || {
-                for name in ["etcd", "kube-apiserver"] {
-                    e2e_cluster::up::restart_component(paths, "control", name).expect("restarted");
-                }
-            };
-            e2e_cluster::up::reboot(paths, NODES[1], restart_control_plane).expect("started");
-        })
-        .expect("started");
+        cut_power(cluster).expect("started");
         observe(capture, &all);
         for namespace in all {
             wait_for_condition(namespace, PROTECTED, "PlaintextForbidden", r#""status":"True""#);
