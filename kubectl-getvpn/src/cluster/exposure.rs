@@ -13,7 +13,9 @@ use k8s_openapi::apimachinery::pkg::apis::meta::v1::Time;
 use kube::ResourceExt;
 use operator_core::objects::labels::{Labels, contains_all};
 use operator_core::pods::node_context::node_source_addresses;
-use operator_core::pods::services::{cluster_ips_of_service, load_balancer_ips, resolve_port};
+use operator_core::pods::services::{
+    cluster_ips_of_service, external_ips_of_service, load_balancer_ips, resolve_port,
+};
 use operator_core::resources::group_member::pods::{
     all_containers, is_finished, owning_workload, pod_ip_addresses, uses_host_network,
 };
@@ -101,9 +103,9 @@ impl PeerIndex {
             .iter()
             .map(|it| (node_source_addresses(it, &|_| false), format!("node {}", it.name_any())))
             .chain(services.iter().map(|it| {
-                let external = it.spec.iter().flat_map(|spec| &spec.external_ips).flatten();
-                let mut addresses = [cluster_ips_of_service(it), load_balancer_ips(it)].concat();
-                addresses.extend(external.filter_map(|address| address.parse::<IpAddr>().ok()));
+                let mut addresses = cluster_ips_of_service(it);
+                addresses.extend(load_balancer_ips(it));
+                addresses.extend(external_ips_of_service(it));
                 (addresses, format!("Service {}", namespaced_name(it)))
             }));
         for (addresses, name) in nodes_and_services {

@@ -223,12 +223,7 @@ fn parse_service(
         ),
         targets_members,
         addresses,
-        external_addresses: spec
-            .external_ips
-            .iter()
-            .flatten()
-            .filter_map(|address| address.parse().ok())
-            .collect(),
+        external_addresses: external_ips_of_service(service),
         affinity_seconds,
         is_node_local: spec.internal_traffic_policy.as_deref() == Some("Local"),
         ports,
@@ -257,6 +252,12 @@ fn all_service_ips(service: &Service) -> Vec<IpAddr> {
         .filter_map(|address| address.parse::<IpAddr>().ok())
         .filter(|address| cluster_ips.iter().any(|it| it.is_ipv4() == address.is_ipv4()));
     sorted_unique(cluster_ips.iter().copied().chain(others))
+}
+
+/// Returns a Service's `spec.externalIPs`.
+pub fn external_ips_of_service(service: &Service) -> Vec<IpAddr> {
+    let listed = service.spec.iter().flat_map(|spec| &spec.external_ips).flatten();
+    listed.filter_map(|address| address.parse().ok()).collect()
 }
 
 /// Returns the addresses of a Service's load balancers, whatever their `ipMode`.

@@ -13,7 +13,9 @@ use crate::cluster::services::list_dnat_candidates;
 use crate::feed::{AdmittedWorkload, NamespaceState, is_node_ready, remaining_node_grace};
 use crate::migration::refused_sources::list_refused_sources;
 use crate::pods::network_policies::NamespacePolicies;
-use crate::pods::services::{build_streamed_services, cluster_ips_of_service, load_balancer_ips};
+use crate::pods::services::{
+    build_streamed_services, cluster_ips_of_service, external_ips_of_service, load_balancer_ips,
+};
 use crate::resources::filtering::enforces_network_policies;
 use crate::resources::group_member::pods::is_unready_only_for_member;
 use crate::resources::group_sharing::GroupKey;
@@ -128,8 +130,7 @@ fn list_routed_addresses(view: &View<'_>, name: &str) -> Vec<IpAddr> {
     for service in view.services(name) {
         assigned.extend(cluster_ips_of_service(service));
         assigned.extend(load_balancer_ips(service));
-        let listed = service.spec.iter().flat_map(|spec| &spec.external_ips).flatten();
-        external.extend(listed.filter_map(|address| address.parse::<IpAddr>().ok()));
+        external.extend(external_ips_of_service(service));
     }
     assigned.extend(external.into_iter().take(MAX_EXTERNAL_IPS));
     assigned.retain(|address| is_routed(*address));
