@@ -14,10 +14,10 @@ base() {
     for n in 0 1; do
         ip link add eth$n type veth peer name uplink$n netns "$CORE"
         ip -n "$CORE" address add 10.2$n.0.1/24 dev uplink$n
-        ip -n "$CORE" address add fd00:12$n::1/64 dev uplink$n
+        ip -n "$CORE" address add fd00:12$n::1/64 dev uplink$n nodad
         ip -n "$CORE" link set uplink$n up
         ip address add 10.2$n.0.2/24 dev eth$n
-        ip address add fd00:12$n::2/64 dev eth$n
+        ip address add fd00:12$n::2/64 dev eth$n nodad
         ip link set eth$n up
     done
     ip -n "$CORE" route add 10.22.0.0/15 via 10.20.0.2
@@ -85,8 +85,8 @@ site() {
     guest "$1" lan0 10.22.0
     [ "$1" = add ] || return 0
     set_sysctls net.ipv6.conf.all.forwarding=1
-    ip address add fd00:122::1/64 dev lan0
-    ip -n "$GUEST" address add fd00:122::2/64 dev eth0
+    ip address add fd00:122::1/64 dev lan0 nodad
+    ip -n "$GUEST" address add fd00:122::2/64 dev eth0 nodad
     ip -n "$GUEST" route add default via fd00:122::1
 }
 

@@ -24,7 +24,11 @@ pub(crate) fn runtime() -> tokio::runtime::Runtime {
 
 /// Runs `ip` with space-separated arguments and asserts that it succeeds.
 pub(crate) fn ip(arguments: &str) {
-    let status = Command::new("ip").args(arguments.split(' ')).status();
+    // Without this flag, an IPv6 address is tentative until a kernel worker has run, even with
+    // `accept_dad=0`. On a busy machine, `bind` comes first and fails.
+    let adds_ipv6 = arguments.starts_with("address add") && arguments.contains("::");
+    let flag = adds_ipv6.then_some("nodad");
+    let status = Command::new("ip").args(arguments.split(' ')).args(flag).status();
     assert!(status.expect("ip runs").success(), "ip {arguments}");
 }
 

@@ -111,7 +111,7 @@ impl TestPod {
             "link set eth0 up",
             "address add 10.244.0.99/24 dev lo",
             "address add 10.1.0.9/24 dev eth0",
-            "address add fd01::9/64 dev eth0 nodad",
+            "address add fd01::9/64 dev eth0",
             "route add default via 10.1.0.1",
         ] {
             ip(command);

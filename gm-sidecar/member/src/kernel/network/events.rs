@@ -108,7 +108,7 @@ mod tests {
                 for command in [
                     "link set eth0 mtu 1400",
                     "address add 192.0.2.1/24 dev eth0",
-                    "address add 2001:db8::1/64 dev eth0 nodad",
+                    "address add 2001:db8::1/64 dev eth0",
                     "route add 198.51.100.0/24 dev eth0",
                     "-6 route add 2001:db8:7::/64 dev eth0",
                     "rule add to 198.51.100.0/24 lookup 9 pref 99",

@@ -56,9 +56,9 @@ fn set_up_gateway() {
         "address add 192.0.2.1/24 dev eth0",
         "address add 10.7.0.1/16 dev site",
         "address add 192.168.5.1/24 dev site",
-        "address add fd00:1::2/64 dev eth0 nodad",
-        "address add fd00:7::1/64 dev site nodad",
-        "address add 2001:db8:5::1/64 dev site nodad",
+        "address add fd00:1::2/64 dev eth0",
+        "address add fd00:7::1/64 dev site",
+        "address add 2001:db8:5::1/64 dev site",
         "route add default via 192.0.2.2",
         "route add default via fd00:1::1",
         "tuntap add mode tun getvpn0",
@@ -243,7 +243,7 @@ fn new_plan_fully_replaces_previous_routing() {
         ip("link set eth0 up");
         ip("link set far up");
         ip("address add 192.0.2.1/24 dev eth0");
-        ip("address add 2001:db8::1/64 dev eth0 nodad");
+        ip("address add 2001:db8::1/64 dev eth0");
         ip("route add default via 192.0.2.2");
         ip("route add default via 2001:db8::2");
         ip("tuntap add mode tun getvpn0");
