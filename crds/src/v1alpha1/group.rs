@@ -131,6 +131,11 @@ pub use status::*;
         .field_path(".allowedNamespaces"),
     validation = Rule::new("!has(self.links) || size(self.links) == 0 || has(self.site)")
         .message("must be set when `links` is set").field_path(".site"),
+    validation = Rule::new("!has(self.links) || !has(self.site) || self.links.all(link, link.name != self.site.name)")
+        .message("must not have an entry with the name of `site`").field_path(".links"),
+    validation = Rule::new("!has(self.links) || !has(self.site) || self.links.all(link, link.networks.all(theirs, self.site.networks.all(ours, \
+        !isCIDR(ours) || !isCIDR(theirs) || !(cidr(ours).containsCIDR(theirs) || cidr(theirs).containsCIDR(ours)))))")
+        .message("`networks` must not overlap with `site.networks`").field_path(".links"),
 )]
 pub struct GetVpnGroupSpec {
     /// Group ID that members request when they register. It cannot be changed.
@@ -235,6 +240,15 @@ pub struct GetVpnGroupSpec {
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     #[schemars(length(max = 7))]
     #[x_kube(merge_strategy = ListMerge::Map(vec!["name".into()]))]
+    // These rules are not on `Link`, so that the status can still report an older, invalid entry.
+    #[x_kube(
+        validation = Rule::new("self.all(link, link.addresses.all(address, \
+            address.matches('^([-.0-9A-Za-z]+|\\\\[[%.:0-9A-Fa-f]+]):[1-9][0-9]{0,4}$') \
+            && int(address.substring(address.lastIndexOf(':') + 1)) <= 65535))")
+            .message("each of `addresses` must have the form IP:PORT, [IPV6]:PORT or HOST:PORT"),
+        validation = Rule::new("self.all(link, link.caBundle.contains('-----BEGIN CERTIFICATE-----'))")
+            .message("`caBundle` must be a certificate in PEM, as `kubectl getvpn link add --dry-run` prints it"),
+    )]
     pub links: Vec<Link>,
     /// Algorithms and limits of the registration exchange.
     #[serde(default)]

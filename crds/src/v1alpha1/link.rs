@@ -45,17 +45,34 @@ pub struct Link {
     #[schemars(length(min = 1, max = 16))]
     #[x_kube(merge_strategy = ListMerge::Atomic)]
     pub networks: Vec<Cidr>,
-    /// The addresses of the other cluster's Service `getvpn-external`, each as `IP:PORT`.
-    #[schemars(length(min = 1, max = 8), inner(length(max = 53)))]
+    /// The addresses of the other cluster's Service `getvpn-external`, each as `IP:PORT` or
+    /// `HOST:PORT`.
+    #[schemars(length(min = 1, max = 8), inner(length(max = 260)))]
     #[x_kube(merge_strategy = ListMerge::Atomic)]
     pub addresses: Vec<String>,
-    /// The CA certificate of the other cluster's operator, in PEM.
+    /// The CA certificate of the other cluster's operator, in PEM. It identifies that cluster.
     #[schemars(length(min = 1, max = 8192))]
     pub ca_bundle: String,
     /// What happens if encryption would cut flows with the other cluster, such as those with pods
     /// that are not members. `Wait`: the link stays unencrypted until they end. `Cut`: it proceeds.
     #[serde(default)]
     pub blocked_flows: BlockedFlows,
+    /// `Negotiated`, the default: both clusters turn encryption on together, in steps. `Required`:
+    /// members drop their traffic with `networks` until they have the link's keys, also in a cluster
+    /// that was rebuilt or restored. Set it once the link is established, as `link add` does.
+    #[serde(default, skip_serializing_if = "crate::is_default")]
+    pub encryption: LinkEncryption,
+}
+
+/// When members stop exchanging plaintext with a linked cluster.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
+#[non_exhaustive]
+pub enum LinkEncryption {
+    /// After both clusters have taken the steps of a migration.
+    #[default]
+    Negotiated,
+    /// At once.
+    Required,
 }
 
 /// Handling of the flows that a step would cut.
@@ -103,11 +120,74 @@ pub struct LinkStatus {
     #[serde(default, skip_serializing_if = "Option::is_none")]
     #[schemars(length(max = 8192))]
     pub renewed_ca_bundle: Option<String>,
-    /// The shared Services whose traffic over the link a NetworkPolicy blocks.
+    /// What does not work or is not encrypted, although the link is.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     #[schemars(length(max = 16), inner(length(max = 1024)))]
     #[x_kube(merge_strategy = ListMerge::Atomic)]
     pub warnings: Vec<String>,
+    /// The pod networks of this cluster's nodes, and the addresses of its members, that
+    /// `site.networks` lacks.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    #[schemars(length(max = 16), inner(length(max = 43)))]
+    #[x_kube(merge_strategy = ListMerge::Atomic)]
+    pub missing_networks: Vec<String>,
+    /// The Services that one of the two clusters wants to share.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    #[schemars(length(max = 1024))]
+    #[x_kube(merge_strategy = ListMerge::Atomic)]
+    pub services: Vec<SharedService>,
+    /// During the rehearsal, the flows that arrive from the other cluster's members. That cluster
+    /// checks whether they were addressed to their servers.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    #[schemars(length(max = 512))]
+    #[x_kube(merge_strategy = ListMerge::Atomic)]
+    pub inbound_flows: Vec<LinkFlow>,
+}
+
+/// A port of a Service with the annotation `getvpn.dev/sites`.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, KubeSchema)]
+#[serde(rename_all = "camelCase")]
+#[non_exhaustive]
+pub struct SharedService {
+    /// `NAMESPACE/NAME:PORT/PROTOCOL`, or `NAMESPACE/NAME` if `problem` applies to all ports.
+    #[schemars(length(max = 140))]
+    pub name: String,
+    /// Why it is not shared over this link.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    #[schemars(length(max = 200))]
+    pub problem: Option<String>,
+    /// The number of ready endpoints in this cluster.
+    #[serde(default)]
+    #[schemars(range(min = 0, max = 2147483647))]
+    pub local_endpoints: i32,
+    /// The number of ready endpoints in the other cluster.
+    #[serde(default)]
+    #[schemars(range(min = 0, max = 2147483647))]
+    pub remote_endpoints: i32,
+    /// Some of the latter, as `IP:PORT`. A new leader uses them until it reaches the other operator.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    #[schemars(length(max = 8), inner(length(max = 53)))]
+    #[x_kube(merge_strategy = ListMerge::Atomic)]
+    pub fallback_endpoints: Vec<String>,
+}
+
+/// Unencrypted connections from a member of one cluster to a member of the other.
+#[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize, KubeSchema)]
+#[serde(rename_all = "camelCase")]
+#[non_exhaustive]
+pub struct LinkFlow {
+    /// The client's IP address.
+    #[schemars(length(max = 45))]
+    pub client: String,
+    /// The server's IP address.
+    #[schemars(length(max = 45))]
+    pub server: String,
+    /// The IP protocol number.
+    #[schemars(range(min = 0, max = 255))]
+    pub protocol_number: i32,
+    /// The server's port, or 0 for a protocol without ports.
+    #[schemars(range(min = 0, max = 65535))]
+    pub port: i32,
 }
 
 /// How far one cluster has taken a link.
@@ -214,11 +294,15 @@ constructors! {
     Link(
         name: impl Into<String>, networks: Vec<Cidr>, addresses: Vec<String>,
         ca_bundle: impl Into<String>,
-    ) { blocked_flows }
+    ) { blocked_flows, encryption }
     LinkStatus(site: Site, link: Link, since_time: Time) {
         reason, message, progress, local_members, remote_members, key_servers, renewed_ca_bundle,
-        warnings,
+        warnings, missing_networks, services, inbound_flows,
     }
+    SharedService(name: impl Into<String>) {
+        problem, local_endpoints, remote_endpoints, fallback_endpoints,
+    }
+    LinkFlow(client: impl Into<String>, server: impl Into<String>, protocol_number: i32, port: i32) {}
     LinkMembers(ca_bundle: impl Into<String>) { namespaces, evicted }
     LinkKeyServers(
         addresses: Vec<String>, identity: impl Into<String>, ca_bundle: impl Into<String>,

@@ -22,10 +22,36 @@ fn group_ref_is_immutable() {
 fn links_need_a_site_and_valid_names() {
     let site = |name: &str| ("/spec/site", json!({ "name": name, "networks": ["10.1.0.0/16"] }));
     let links = |name: &str| {
-        let link = json!({ "name": name, "networks": ["10.2.0.0/16"], "addresses": ["192.0.2.1:1"], "caBundle": "CA" });
+        let link = json!({ "name": name, "networks": ["10.2.0.0/16"], "addresses": ["192.0.2.1:1"], "caBundle": "-----BEGIN CERTIFICATE-----" });
         ("/spec/links", json!([link]))
     };
     let valid = [site("west"), links("east")];
+    let with = |pointer, value| [site("west"), links("east"), (pointer, value)];
+    for address in
+        ["192.0.2.1", "192.0.2.1:0", "a.example:65536", "fd00::1:10252", "https://a.example:1"]
+    {
+        run(vec![case(
+            "link address",
+            &group(),
+            &with(
+                "/spec/links/0/addresses",
+                json!(["[fd00::1]:10252", "k8s-1.elb.eu-west-1.amazonaws.com:65535"]),
+            ),
+            &with("/spec/links/0/addresses", json!([address])),
+            &[
+                "spec.links: each of `addresses` must have the form IP:PORT, [IPV6]:PORT or HOST:PORT",
+            ],
+        )]);
+    }
+    for network in ["10.0.0.0/8", "10.1.2.0/24"] {
+        run(vec![case(
+            "link networks",
+            &group(),
+            &with("/spec/links/0/networks", json!(["10.0.0.0/16", "fd00::/8"])),
+            &with("/spec/links/0/networks", json!(["10.2.0.0/16", network])),
+            &["spec.links: `networks` must not overlap with `site.networks`"],
+        )]);
+    }
     run(vec![
         case(
             "links need a site",
@@ -33,6 +59,22 @@ fn links_need_a_site_and_valid_names() {
             &valid,
             &[links("east")],
             &["spec.site: must be set when `links` is set"],
+        ),
+        case(
+            "link to itself",
+            &group(),
+            &valid,
+            &[site("west"), links("west")],
+            &["spec.links: must not have an entry with the name of `site`"],
+        ),
+        case(
+            "link CA",
+            &group(),
+            &valid,
+            &with("/spec/links/0/caBundle", json!("x")),
+            &[
+                "spec.links: `caBundle` must be a certificate in PEM, as `kubectl getvpn link add --dry-run` prints it",
+            ],
         ),
         case(
             "site name",

@@ -3,7 +3,9 @@
 //! Each link has a group of its own, whose key servers run in the site whose name sorts first. Both
 //! operators add that group to their members' configuration, and take the link's steps together.
 
+pub mod identity;
 pub mod key_servers;
+pub mod poller;
 pub mod site_state;
 pub mod steps;
 pub mod validation;
@@ -12,7 +14,9 @@ use std::net::IpAddr;
 
 use crds::feed::{FlowDirection, Treatment};
 use crds::link::Scope;
-use crds::v1alpha1::{Edge, GetVpnGroup, GroupMember, LinkStatus, PeerKind};
+use crds::v1alpha1::{
+    Edge, GetVpnGroup, GroupMember, LinkProgress, LinkStatus, MigrationStep, PeerKind,
+};
 use kube::ResourceExt;
 
 use crate::objects::list_utils::sorted_unique;
@@ -28,6 +32,10 @@ pub const REASON_REMOVING: &str = "Removing";
 /// The declaration is invalid, or does not match that of the other cluster.
 pub const REASON_REFUSED: &str = "LinkRefused";
 pub const REASON_UNREACHABLE: &str = "OperatorUnreachable";
+/// One of the operators has another CA than the other knows.
+pub const REASON_REBUILT: &str = "SiteRebuilt";
+/// Only the other site has found something wrong.
+pub const REASON_PEER_PROBLEM: &str = "ProblemAtPeer";
 pub const REASON_NOT_DECLARED: &str = "NotDeclaredByPeer";
 pub const REASON_UNROUTED: &str = "PodsUnrouted";
 pub const REASON_MEMBERS_UNFIT: &str = "MembersCannotLink";
@@ -37,12 +45,14 @@ pub const REASON_KEYS_MISSING: &str = "LinkKeysMissing";
 /// All links work, but one has a warning.
 pub const REASON_WARNING: &str = "LinkWarning";
 
-pub const REASONS: [&str; 12] = [
+pub const REASONS: [&str; 14] = [
     REASON_ESTABLISHED,
     REASON_MIGRATING,
     REASON_REMOVING,
     REASON_REFUSED,
     REASON_UNREACHABLE,
+    REASON_REBUILT,
+    REASON_PEER_PROBLEM,
     REASON_NOT_DECLARED,
     REASON_UNROUTED,
     REASON_MEMBERS_UNFIT,
@@ -72,6 +82,11 @@ pub fn list(group: &GetVpnGroup) -> &[LinkStatus] {
 /// Returns the links that the group's members know.
 pub fn list_active(group: &GetVpnGroup) -> impl Iterator<Item = &LinkStatus> {
     list(group).iter().filter(|link| link.progress.step.is_some())
+}
+
+/// Returns whether all members of a site have taken the last step.
+pub fn is_complete(progress: &LinkProgress) -> bool {
+    progress.step == Some(MigrationStep::Bidirectional) && progress.is_applied
 }
 
 /// Returns whether the link to `site` ends without steps once `spec.links` lacks it.

@@ -9,7 +9,7 @@
 
 pub mod announcements;
 mod blocker;
-pub(crate) mod links;
+pub mod links;
 pub mod networks;
 pub mod plaintext;
 pub mod plugin_policies;

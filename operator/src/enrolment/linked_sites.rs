@@ -9,7 +9,9 @@ use axum::{Extension, Json};
 use crds::v1alpha1::LinkStatus;
 use operator_core::cluster::View;
 use operator_core::cluster::links::{build_site_state, list_accepted};
-use operator_core::link::site_state::{POLL_TIMEOUT, SiteRequest, SiteResponse, SiteState};
+use operator_core::link::site_state::{
+    POLL_TIMEOUT, SiteRequest, SiteResponse, SiteState, UNKNOWN_SITE,
+};
 use operator_core::objects::fingerprint;
 use runtime::https::HttpClientInfo;
 use rustls::server::WebPkiClientVerifier;
@@ -59,7 +61,7 @@ fn build_state(
     };
     verify_client(link, client).map_err(|error| {
         let message = format!("the link's `caBundle` does not certify the caller: {error}");
-        EnrolmentError::forbidden("UnknownSite", message)
+        EnrolmentError::forbidden(UNKNOWN_SITE, message)
     })?;
     Ok(Some(build_site_state(view, group, link)))
 }

@@ -1009,11 +1009,11 @@ spec:
                     link too.
                   properties:
                     addresses:
-                      description: >-
-                        The addresses of the other cluster's Service `getvpn-external`, each as
-                        `IP:PORT`.
+                      description: |-
+                        The addresses of the other cluster's Service `getvpn-external`, each as `IP:PORT` or
+                        `HOST:PORT`.
                       items:
-                        maxLength: 53
+                        maxLength: 260
                         type: string
                       maxItems: 8
                       minItems: 1
@@ -1029,9 +1029,20 @@ spec:
                       - Cut
                       type: string
                     caBundle:
-                      description: The CA certificate of the other cluster's operator, in PEM.
+                      description: >-
+                        The CA certificate of the other cluster's operator, in PEM. It identifies that
+                        cluster.
                       maxLength: 8192
                       minLength: 1
+                      type: string
+                    encryption:
+                      description: |-
+                        `Negotiated`, the default: both clusters turn encryption on together, in steps. `Required`:
+                        members drop their traffic with `networks` until they have the link's keys, also in a cluster
+                        that was rebuilt or restored. Set it once the link is established, as `link add` does.
+                      enum:
+                      - Negotiated
+                      - Required
                       type: string
                     name:
                       description: The other cluster's `site.name`.
@@ -1066,6 +1077,14 @@ spec:
                 x-kubernetes-list-map-keys:
                 - name
                 x-kubernetes-list-type: map
+                x-kubernetes-validations:
+                - message: each of `addresses` must have the form IP:PORT, [IPV6]:PORT or HOST:PORT
+                  rule: >-
+                    self.all(link, link.addresses.all(address,
+                    address.matches('^([-.0-9A-Za-z]+|\\[[%.:0-9A-Fa-f]+]):[1-9][0-9]{0,4}$') &&
+                    int(address.substring(address.lastIndexOf(':') + 1)) <= 65535))
+                - message: "`caBundle` must be a certificate in PEM, as `kubectl getvpn link add --dry-run` prints it"
+                  rule: self.all(link, link.caBundle.contains('-----BEGIN CERTIFICATE-----'))
               migration:
                 description: |-
                   Settings for turning encryption on or off without packet loss. If set, the operator rolls
@@ -1738,6 +1757,12 @@ spec:
             - fieldPath: .site
               message: must be set when `links` is set
               rule: "!has(self.links) || size(self.links) == 0 || has(self.site)"
+            - fieldPath: .links
+              message: must not have an entry with the name of `site`
+              rule: "!has(self.links) || !has(self.site) || self.links.all(link, link.name != self.site.name)"
+            - fieldPath: .links
+              message: "`networks` must not overlap with `site.networks`"
+              rule: "!has(self.links) || !has(self.site) || self.links.all(link, link.networks.all(theirs, self.site.networks.all(ours, !isCIDR(ours) || !isCIDR(theirs) || !(cidr(ours).containsCIDR(theirs) || cidr(theirs).containsCIDR(ours)))))"
           status:
             default:
               observedGeneration: -1
@@ -2174,6 +2199,42 @@ spec:
                     The state of a link. It outlasts the link's entry in `spec.links` until both clusters have turned
                     encryption off.
                   properties:
+                    inboundFlows:
+                      description: |-
+                        During the rehearsal, the flows that arrive from the other cluster's members. That cluster
+                        checks whether they were addressed to their servers.
+                      items:
+                        description: Unencrypted connections from a member of one cluster to a member of the other.
+                        properties:
+                          client:
+                            description: The client's IP address.
+                            maxLength: 45
+                            type: string
+                          port:
+                            description: The server's port, or 0 for a protocol without ports.
+                            format: int32
+                            maximum: 65535
+                            minimum: 0
+                            type: integer
+                          protocolNumber:
+                            description: The IP protocol number.
+                            format: int32
+                            maximum: 255
+                            minimum: 0
+                            type: integer
+                          server:
+                            description: The server's IP address.
+                            maxLength: 45
+                            type: string
+                        required:
+                        - client
+                        - port
+                        - protocolNumber
+                        - server
+                        type: object
+                      maxItems: 512
+                      type: array
+                      x-kubernetes-list-type: atomic
                     keyServers:
                       description: The link's key servers. They run in the cluster whose name sorts first.
                       properties:
@@ -2207,11 +2268,11 @@ spec:
                       description: The entry of `spec.links` that is in effect.
                       properties:
                         addresses:
-                          description: >-
-                            The addresses of the other cluster's Service `getvpn-external`, each as
-                            `IP:PORT`.
+                          description: |-
+                            The addresses of the other cluster's Service `getvpn-external`, each as `IP:PORT` or
+                            `HOST:PORT`.
                           items:
-                            maxLength: 53
+                            maxLength: 260
                             type: string
                           maxItems: 8
                           minItems: 1
@@ -2226,9 +2287,20 @@ spec:
                           - Cut
                           type: string
                         caBundle:
-                          description: The CA certificate of the other cluster's operator, in PEM.
+                          description: >-
+                            The CA certificate of the other cluster's operator, in PEM. It identifies that
+                            cluster.
                           maxLength: 8192
                           minLength: 1
+                          type: string
+                        encryption:
+                          description: |-
+                            `Negotiated`, the default: both clusters turn encryption on together, in steps. `Required`:
+                            members drop their traffic with `networks` until they have the link's keys, also in a cluster
+                            that was rebuilt or restored. Set it once the link is established, as `link add` does.
+                          enum:
+                          - Negotiated
+                          - Required
                           type: string
                         name:
                           description: The other cluster's `site.name`.
@@ -2288,6 +2360,16 @@ spec:
                       description: What the link waits for, or the cause of its failure.
                       maxLength: 8192
                       type: string
+                    missingNetworks:
+                      description: |-
+                        The pod networks of this cluster's nodes, and the addresses of its members, that
+                        `site.networks` lacks.
+                      items:
+                        maxLength: 43
+                        type: string
+                      maxItems: 16
+                      type: array
+                      x-kubernetes-list-type: atomic
                     progress:
                       description: This cluster's progress, which the other cluster follows.
                       properties:
@@ -2396,6 +2478,47 @@ spec:
                         replace it.
                       maxLength: 8192
                       type: string
+                    services:
+                      description: The Services that one of the two clusters wants to share.
+                      items:
+                        description: A port of a Service with the annotation `getvpn.dev/sites`.
+                        properties:
+                          fallbackEndpoints:
+                            description: >-
+                              Some of the latter, as `IP:PORT`. A new leader uses them until it reaches the
+                              other operator.
+                            items:
+                              maxLength: 53
+                              type: string
+                            maxItems: 8
+                            type: array
+                            x-kubernetes-list-type: atomic
+                          localEndpoints:
+                            description: The number of ready endpoints in this cluster.
+                            format: int32
+                            maximum: 2147483647
+                            minimum: 0
+                            type: integer
+                          name:
+                            description: "`NAMESPACE/NAME:PORT/PROTOCOL`, or `NAMESPACE/NAME` if `problem` applies to all ports."
+                            maxLength: 140
+                            type: string
+                          problem:
+                            description: Why it is not shared over this link.
+                            maxLength: 200
+                            type: string
+                          remoteEndpoints:
+                            description: The number of ready endpoints in the other cluster.
+                            format: int32
+                            maximum: 2147483647
+                            minimum: 0
+                            type: integer
+                        required:
+                        - name
+                        type: object
+                      maxItems: 1024
+                      type: array
+                      x-kubernetes-list-type: atomic
                     sinceTime:
                       description: Start time of the current step.
                       format: date-time
@@ -2430,7 +2553,7 @@ spec:
                       - networks
                       type: object
                     warnings:
-                      description: The shared Services whose traffic over the link a NetworkPolicy blocks.
+                      description: What does not work or is not encrypted, although the link is.
                       items:
                         maxLength: 1024
                         type: string

@@ -107,6 +107,12 @@ impl MemberFeed {
                 activity.is_heard |= is_heard(peer);
             }
         }
+        // The operator names these while a link has lost probes, and takes the traffic off it.
+        for peer in self.sample_linked_members() {
+            if self.step_with(peer) >= Some(MigrationStep::Bidirectional) {
+                active.insert(peer, Activity { last_packet: now, is_heard: is_heard(peer) });
+            }
+        }
         self.monitor.paths.observe(&active, now);
     }
 

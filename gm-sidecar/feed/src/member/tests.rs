@@ -1,4 +1,5 @@
 use std::net::Ipv4Addr;
+use std::time::Duration;
 
 use crds::feed::MigrationStep::{Bidirectional, InboundOnly, InboundOptional};
 use crds::feed::{
@@ -378,4 +379,34 @@ fn a_rehearsal_reports_the_flows_that_would_still_be_plaintext() {
         let blocked = member.feed.report_plaintext(&seen).blocked;
         assert_eq!(blocked, Vec::from_iter(is_blocked.then_some(flow)), "row {row}");
     }
+}
+
+#[test]
+fn an_established_link_is_probed_without_traffic_while_the_operator_names_targets() {
+    const REMOTE: IpAddr = IpAddr::V4(Ipv4Addr::new(10, 2, 0, 1));
+    let mut member = Member::start(None, |state| {
+        let network = |text: &str| vec![text.parse().expect("a network")];
+        let scope = crds::link::Scope::new(network("10.1.0.0/16"), network("10.2.0.0/16"));
+        state.links.insert("east".to_owned(), crds::feed::LinkState::new(9, scope, Bidirectional));
+    });
+    member.feed.can_send_control_datagrams = true;
+    let is_probed = |member: &mut Member| {
+        let mut probes = Vec::new();
+        for _ in 0..10 {
+            member.now += Duration::from_secs(1);
+            member.feed.observe_paths(&[], |_| false, true, member.now);
+            probes.extend(member.feed.start_probe_round(
+                BTreeSet::new(),
+                &BTreeSet::new(),
+                member.now,
+            ));
+        }
+        probes.iter().any(|(peer, _)| *peer == REMOTE)
+    };
+    assert!(!is_probed(&mut member));
+    member
+        .change(|state| state.links.values_mut().for_each(|link| link.probe_targets.push(REMOTE)));
+    assert!(is_probed(&mut member));
+    member.change(|state| state.links.values_mut().for_each(|link| link.probe_targets.clear()));
+    assert!(!is_probed(&mut member));
 }

@@ -1,41 +1,41 @@
 //! Decides what becomes of a group's links, from its members' reports and the other sites' states.
 
+mod declaration;
 mod export;
 mod members;
+mod networks;
 mod policies;
-
-use std::collections::BTreeSet;
+mod public_ports;
+mod registration;
+mod services;
 
 use crds::announcements::AnnouncementStep;
-use crds::v1alpha1::MigrationStep::{Bidirectional, InboundOnly};
-use crds::v1alpha1::{GetVpnGroup, Link, LinkKeyServers, LinkMembers, LinkStatus, Site};
-use kube::ResourceExt;
+use crds::v1alpha1::MigrationStep::InboundOnly;
+use crds::v1alpha1::{GetVpnGroup, LinkStatus};
 
-use super::groups;
-use super::index::{Selection, View};
+use super::index::View;
 use crate::feed::MembershipTopic;
 use crate::link::key_servers::{Access, list_served};
-use crate::link::site_state::{Contact, POD_PORT, SiteState};
+use crate::link::site_state::{Contact, Failure, POD_PORT, SiteState};
 use crate::link::steps::{self, Observation, Peer};
-use crate::link::validation::{LocalAddresses, check_group, check_link};
+use crate::link::validation::check_group;
 use crate::link::{
     self, CONDITION_LINKED, LINK_OF_LABEL, REASON_ESTABLISHED, REASON_MIGRATING,
-    REASON_NOT_DECLARED, REASON_REFUSED, REASON_REMOVING, REASON_UNREACHABLE, REASON_UNROUTED,
-    REASON_WARNING, REASONS,
+    REASON_NOT_DECLARED, REASON_PEER_PROBLEM, REASON_REBUILT, REASON_REFUSED, REASON_REMOVING,
+    REASON_UNREACHABLE, REASON_UNROUTED, REASON_WARNING, REASONS,
 };
 use crate::objects::conditions::ConditionUpdate;
-use crate::objects::{fingerprint, labels};
-use crate::pods::member_configuration::key_server_identity;
-use crate::pods::node_context::pod_location_for_node;
+use crate::objects::labels;
 use crate::resources::group_sharing::GroupKey;
-use crate::resources::host;
 use members::Members;
 
 pub(super) use export::build_feed;
 pub use export::build_site_state;
 
-/// The API server refuses a longer message.
+// The API server would refuse the whole status of the group.
 const MAX_MESSAGE_LEN: usize = 8192;
+const MAX_WARNINGS: usize = 16;
+const MAX_WARNING_LEN: usize = 1024;
 
 /// The reason and the message of a link's status.
 type Finding = (&'static str, String);
@@ -92,7 +92,17 @@ pub fn advance(
         }
     }
     let planner = Planner { view, topic, group, certificates };
-    links.into_iter().filter_map(|link| planner.advance(link)).collect()
+    let mut links: Vec<_> = links.into_iter().filter_map(|link| planner.advance(link)).collect();
+    if !links.is_empty() {
+        services::update(view, group, &mut links);
+    }
+    for link in &mut links {
+        link.warnings.truncate(MAX_WARNINGS);
+        for warning in &mut link.warnings {
+            warning.truncate(warning.floor_char_boundary(MAX_WARNING_LEN));
+        }
+    }
+    links
 }
 
 /// Returns `None` if there is no link.
@@ -140,20 +150,32 @@ impl Planner<'_> {
         let is_allowed = check_group(self.group, &self.view.options().namespace).is_ok();
         let contact = self.view.contact(&link).filter(|_| is_allowed);
         let state = contact.and_then(|contact| contact.state.as_deref());
-        let refusal =
-            declared.and_then(|(site, entry)| self.adopt(&mut link, site, entry, state).err());
+        let adoption = declared.map(|(site, entry)| self.adopt(&mut link, site, entry, state));
+        let adoption = adoption.unwrap_or_default();
         let members = Members::new(self.view, self.topic, self.group, &link, state);
-        let problem = refusal
+        let missing = networks::list_missing(self.view, self.group, &link);
+        let problem = adoption
+            .refusal
             .map(|message| (REASON_REFUSED, message))
             .or_else(|| describe_contact(&link, contact?))
-            .or_else(|| self.find_blocker_before_start(&link, &members, contact));
+            .or_else(|| self.find_blocker_before_start(&link, contact))
+            .or_else(|| networks::describe_missing(&link, &missing, state))
+            .or_else(|| members.describe_unfit());
         let unconfirmed = members.describe_unconfirmed(declared.is_some());
         let blocker = members.find_blocker(link.key_servers.is_some());
+        let blocker = blocker.or_else(|| public_ports::describe_cut_flows(&members));
         let observed = Observation {
             is_declared: declared.is_some(),
+            is_required: adoption.is_required,
             is_applied: unconfirmed.is_none(),
-            is_ready: problem.is_none() && blocker.is_none(),
+            // A new leader must not withdraw what the last one has found.
+            is_ready: problem.is_none()
+                && blocker.is_none()
+                && (contact.is_some() || link.progress.is_ready),
         };
+        let inbound_flows = public_ports::list_inbound_flows(&members);
+        let mut warnings = public_ports::list_warnings(&members);
+        warnings.extend(networks::describe_unlinked_family(&link, &missing, state));
         let announcements = members.announcement_range();
 
         let peer = match (contact, state) {
@@ -168,112 +190,39 @@ impl Planner<'_> {
         if let Some(range) = announcements {
             (next.min_announcements, next.max_announcements) = range;
         }
-        if next.step != link.progress.step {
+        let has_stepped = next.step != link.progress.step;
+        if has_stepped {
             link.since_time = self.view.now.time();
         }
-        let was_applied = link.progress.is_applied && next.step == link.progress.step;
+        let was_applied = link.progress.is_applied && !has_stepped;
         link.progress = next;
+        link.missing_networks = missing.iter().map(ToString::to_string).collect();
         if link.progress.step.is_some() || problem.is_none() {
             self.record_registration(&mut link, state);
         }
         // A new leader knows nothing yet.
-        if contact.is_none() && link.progress.step.is_some() && declared.is_some() {
+        if contact.is_none() && link.progress.step.is_some() && declared.is_some() && !has_stepped {
             return Some(link);
         }
+        link.inbound_flows = inbound_flows;
         let waiting = unconfirmed.filter(|_| !was_applied).map(|text| (REASON_MIGRATING, text));
         let finding = match declared {
             Some(_) => problem.or(waiting).or(blocker),
             None => problem
-                .filter(|(reason, _)| *reason == REASON_UNREACHABLE)
+                .filter(|(reason, _)| [REASON_UNREACHABLE, REASON_REBUILT].contains(reason))
                 .or(waiting.map(|(_, message)| (REASON_REMOVING, message))),
         };
         let (reason, mut message) = finding.unwrap_or_else(|| describe_progress(&link, state));
         message.truncate(message.floor_char_boundary(MAX_MESSAGE_LEN));
         (link.reason, link.message) = (reason.to_owned(), message);
         link.warnings = policies::list_warnings(self.view, self.group, &link, contact);
+        link.warnings.extend(warnings);
         Some(link)
-    }
-
-    /// Puts the declared values into effect. Once members know the link, its networks change only if
-    /// both sites agree.
-    fn adopt(
-        &self,
-        link: &mut LinkStatus,
-        site: &Site,
-        declared: &Link,
-        state: Option<&SiteState>,
-    ) -> Result<(), String> {
-        if declared.ca_bundle != link.link.ca_bundle {
-            link.renewed_ca_bundle = None;
-        }
-        let networks = std::mem::replace(&mut link.link, declared.clone()).networks;
-        let result = self.check(link, site, declared, state);
-        if result.is_ok() && state.is_some() || link.progress.step.is_none() {
-            link.site = site.clone()
-        } else {
-            link.link.networks = networks
-        }
-        result
-    }
-
-    fn check(
-        &self,
-        link: &LinkStatus,
-        site: &Site,
-        declared: &Link,
-        state: Option<&SiteState>,
-    ) -> Result<(), String> {
-        let view = self.view;
-        let key = GroupKey::from_group(self.group);
-        check_group(self.group, &view.options().namespace)?;
-        if link.progress.step.is_some() && site.name != link.site.name {
-            return Err("`site.name` cannot change while the site has links".to_owned());
-        }
-        let accepted = list_accepted(view);
-        let mut others = accepted.iter().filter(|(other, _)| GroupKey::from_group(other) != key);
-        if let Some((other, _)) = others.find(|(_, link)| link.site.name == site.name) {
-            return Err(format!("group `{}` has the same `site.name`", other.name_any()));
-        }
-        let mut rules = view
-            .settings(key.namespace)
-            .policy(key.name)
-            .into_iter()
-            .flat_map(|policy| policy.rules());
-        if link.progress.step.is_none() && !rules.any(crds::policy::Rule::is_between_members) {
-            return Err("links need a group with a rule `between: Members`".to_owned());
-        }
-        let local = LocalAddresses {
-            nodes: view
-                .nodes()
-                .flat_map(|node| pod_location_for_node(node).node_addresses)
-                .collect(),
-            services: view.service_networks().iter().copied().collect(),
-            hosts: view
-                .hosts(key.namespace)
-                .flat_map(|(member, _)| host::networks(member))
-                .collect(),
-        };
-        let leaving = link::list_active(self.group).map(|other| &other.link);
-        check_link(site, declared, self.group.spec.links.iter().chain(leaving), &local)?;
-        let parse = |cidrs| BTreeSet::from_iter(host::parse_networks(cidrs));
-        match state {
-            Some(state)
-                if parse(&state.networks) != parse(&declared.networks)
-                    || parse(&state.peer_networks) != parse(&site.networks) =>
-            {
-                Err(format!(
-                    "`{}` declares other `networks` for this link; repeat `kubectl getvpn link add`",
-                    declared.name
-                ))
-            }
-            _ => Ok(()),
-        }
     }
 
     fn find_blocker_before_start(
         &self,
         link: &LinkStatus,
-        members: &Members<'_>,
         contact: Option<&Contact>,
     ) -> Option<Finding> {
         if link.progress.step.is_some() {
@@ -297,73 +246,14 @@ impl Planner<'_> {
         if step != announces.then_some(AnnouncementStep::Enforced) {
             return Some((REASON_MIGRATING, "waiting for flow announcements".to_owned()));
         }
-        members.describe_unfit()
-    }
-
-    /// Stores what members and key servers need, so that neither depends on the other operator.
-    fn record_registration(&self, link: &mut LinkStatus, state: Option<&SiteState>) {
-        let find = |list: &[(String, String)], name: &str| {
-            let found = list.iter().find(|(other, _)| other == name);
-            found.map(|(_, pem)| pem.clone())
-        };
-        if let Some(ca_bundle) = find(&self.certificates.sites, &link.site.name) {
-            let mut members = LinkMembers::new(ca_bundle);
-            let namespaces = groups::authorized_namespaces(self.view, self.group);
-            members.namespaces = namespaces.map(Vec::from_iter);
-            let evicted = self.group.status.iter().flat_map(|status| &status.evicted);
-            let evicted = evicted.flat_map(|evicted| &evicted.identities);
-            members.evicted = evicted
-                .filter_map(|identity| link::parse_evicted(identity))
-                .map(str::to_owned)
-                .collect();
-            link.local_members = Some(members);
-        }
-        let key_servers = if link::runs_key_servers(link) {
-            find(&self.certificates.key_servers, &link::group_name(link))
-                .and_then(|ca_bundle| self.describe_key_servers(link, ca_bundle))
-        } else {
-            state.and_then(|state| state.key_servers.clone())
-        };
-        link.key_servers = key_servers.or(link.key_servers.take());
-        if let Some(state) = state {
-            link.remote_members = state.registrants.clone().or(link.remote_members.take());
-            // Otherwise, an earlier response would undo the user's change of `caBundle`.
-            let is_current = self
-                .view
-                .contact(link)
-                .is_some_and(|contact| contact.declared_ca_bundle == link.link.ca_bundle);
-            if is_current && !state.ca_bundle.is_empty() {
-                link.renewed_ca_bundle = Some(state.ca_bundle.clone());
-            }
-        }
-    }
-
-    fn describe_key_servers(&self, link: &LinkStatus, ca_bundle: String) -> Option<LinkKeyServers> {
-        let name = link::group_name(link);
-        let namespace = GroupKey::from_group(self.group).namespace;
-        let group = self.view.group(GroupKey { namespace, name: &name })?;
-        let selector = labels::for_key_server_pods(&name);
-        let pods = self.view.identities(Selection::Role(namespace, labels::ROLE_KEY_SERVER));
-        let pods = pods
-            .into_iter()
-            .filter(|pod| pod.is_active() && labels::contains_all(&pod.labels, &selector));
-        let scope = link::scope(link);
-        let addresses =
-            pods.flat_map(|pod| &pod.addresses).filter(|address| scope.is_local(**address));
-        let addresses: Vec<_> = addresses.map(ToString::to_string).collect();
-        let status = group.status.as_ref().and_then(|status| status.key_servers.as_ref());
-        let origin =
-            fingerprint::hash_hex(&(group.uid(), status.map(|servers| servers.formations_lost)));
-        let identity = key_server_identity(&name, namespace).value;
-        (!addresses.is_empty()).then(|| LinkKeyServers::new(addresses, identity, ca_bundle, origin))
+        None
     }
 }
 
 fn describe_contact(link: &LinkStatus, contact: &Contact) -> Option<Finding> {
     let name = &link.link.name;
     if let Some(failure) = &contact.failure {
-        let message = format!("cannot reach the operator of `{name}`: {failure}");
-        return Some((REASON_UNREACHABLE, message));
+        return Some(describe_failure(link, failure));
     }
     let Some(state) = &contact.state else {
         let message = format!("`{name}` does not declare this link");
@@ -379,20 +269,54 @@ fn describe_contact(link: &LinkStatus, contact: &Contact) -> Option<Finding> {
     ))
 }
 
+fn describe_failure(link: &LinkStatus, failure: &Failure) -> Finding {
+    let own = &link.site.name;
+    let other = &link.link.name;
+    let (cause, rebuilt) = match failure {
+        Failure::Other(cause) => {
+            return (
+                REASON_UNREACHABLE,
+                format!("cannot reach the operator of `{other}`: {cause}"),
+            );
+        }
+        Failure::UnknownPeer(address) => {
+            (format!("the operator at {address} does not have the CA of `{other}`"), other)
+        }
+        Failure::UnknownToPeer => (format!("`{other}` does not know the CA of `{own}`"), own),
+    };
+    let impact = if link.progress.step > Some(InboundOnly) {
+        "Members exchange no plaintext with it"
+    } else {
+        "Traffic with it is not encrypted"
+    };
+    let (first, second) = (own.min(other), own.max(other));
+    let message = format!(
+        "{cause}. {impact}. If `{rebuilt}` was rebuilt, run `kubectl getvpn link add {first} {second} --rebuilt {rebuilt}`, with your contexts for these sites"
+    );
+    (REASON_REBUILT, message)
+}
+
 /// Describes a link that has no problem in this site.
 fn describe_progress(link: &LinkStatus, state: Option<&SiteState>) -> Finding {
     let name = &link.link.name;
     let own = &link.progress;
     let other = state.map(|state| &state.progress);
-    let is_complete = |progress: &crds::v1alpha1::LinkProgress| {
-        progress.step == Some(Bidirectional) && progress.is_applied
-    };
     match (own.is_declared, other) {
         (false, Some(other)) if other.is_declared && other.step > Some(InboundOnly) => {
             (REASON_REMOVING, format!("the link stays encrypted until `{name}` removes it too"))
         }
         (false, _) => (REASON_REMOVING, link::describe_wait(name)),
-        (true, Some(other)) if is_complete(own) && is_complete(other) => (
+        (true, Some(other))
+            if link::is_complete(own) && link::is_complete(other) && !other.is_ready =>
+        {
+            let reason = state.map(|state| state.reason.as_str()).filter(|text| !text.is_empty());
+            let message = format!(
+                "`{name}` reports {}; `kubectl getvpn link status` there has the details",
+                reason.unwrap_or("a problem")
+            );
+            (REASON_PEER_PROBLEM, message)
+        }
+        (true, Some(other)) if link::is_complete(own) && link::is_complete(other) => (
             REASON_ESTABLISHED,
             "the members of both sites accept only encrypted packets from each other".to_owned(),
         ),

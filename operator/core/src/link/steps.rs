@@ -19,6 +19,8 @@ pub enum Peer<'a> {
 #[derive(Clone, Copy, Debug)]
 pub struct Observation {
     pub is_declared: bool,
+    /// Whether the declaration is valid and has `encryption: Required`.
+    pub is_required: bool,
     pub is_applied: bool,
     pub is_ready: bool,
 }
@@ -46,7 +48,9 @@ pub fn advance(
     if !next.is_declared && own.step.is_none() {
         return None;
     }
-    if next.is_declared == own.is_declared && own.is_applied {
+    if observed.is_required {
+        next.step = Some(Bidirectional);
+    } else if next.is_declared == own.is_declared && own.is_applied {
         next.step = match (own.is_declared, peer) {
             // This site has lost its status, and the other drops its plaintext.
             (true, Peer::Present(other))

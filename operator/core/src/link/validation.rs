@@ -1,11 +1,13 @@
 //! Checks the declaration of a link. The operator and `kubectl getvpn link add` both use this.
 
 use std::net::{IpAddr, SocketAddr};
+use std::num::NonZeroU16;
 
 use crds::link::find_overlap;
-use crds::v1alpha1::{GetVpnGroup, Link, Site};
+use crds::v1alpha1::{GetVpnGroup, Link, LinkEncryption, LinkStatus, MigrationStep, Site};
 use ipnet::IpNet;
 
+use super::site_state::is_name;
 use crate::resources::group_sharing::{GroupKey, uses_operator_issued_certificates};
 use crate::resources::host::parse_networks;
 
@@ -34,6 +36,16 @@ pub fn check_group(group: &GetVpnGroup, operator_namespace: &str) -> Result<(), 
     Ok(())
 }
 
+/// Returns whether `text` is an IP address or a DNS name, with a port.
+pub fn is_address(text: &str) -> bool {
+    let is_named = |(host, port): (&str, &str)| {
+        let host = host.strip_suffix('.').unwrap_or(host);
+        let is_numeric = host.bytes().all(|byte| byte.is_ascii_digit() || byte == b'.');
+        is_name(host, 253) && !is_numeric && port.parse::<NonZeroU16>().is_ok()
+    };
+    text.parse::<SocketAddr>().is_ok() || text.rsplit_once(':').is_some_and(is_named)
+}
+
 /// Returns why `site` cannot have `link`. `others` may include an entry of the same name.
 pub fn check_link<'a>(
     site: &Site,
@@ -43,11 +55,11 @@ pub fn check_link<'a>(
 ) -> Result<(), String> {
     let name = &link.name;
     if site.name == *name {
-        return Err(format!("both sites have the name `{name}`; rename one"));
+        return Err(format!("both sites have the name `{name}`; change one `site.name`"));
     }
-    if let Some(invalid) = link.addresses.iter().find(|text| text.parse::<SocketAddr>().is_err()) {
+    if let Some(invalid) = link.addresses.iter().find(|text| !is_address(text)) {
         return Err(format!(
-            "the address `{}` of `{name}` must have the form IP:PORT",
+            "the address `{}` of `{name}` must have the form IP:PORT or HOST:PORT",
             invalid.escape_debug()
         ));
     }
@@ -72,4 +84,25 @@ pub fn check_link<'a>(
         }
     }
     Ok(())
+}
+
+/// Returns the links with `encryption: Required` as the first status of `group` will have them.
+/// Members may run before that status exists, if the group was restored or applied again.
+pub fn list_required(group: &GetVpnGroup, operator_namespace: &str) -> Vec<LinkStatus> {
+    let spec = &group.spec;
+    let (Some(site), Some(created)) = (&spec.site, &group.metadata.creation_timestamp) else {
+        return Vec::new();
+    };
+    let required = spec.links.iter().filter(|link| {
+        link.encryption == LinkEncryption::Required
+            && check_group(group, operator_namespace).is_ok()
+            && check_link(site, link, &spec.links, &LocalAddresses::default()).is_ok()
+    });
+    let build = |link: &Link| {
+        let mut status = LinkStatus::new(site.clone(), link.clone(), created.clone());
+        status.progress.is_declared = true;
+        status.progress.step = Some(MigrationStep::Bidirectional);
+        status
+    };
+    required.map(build).collect()
 }

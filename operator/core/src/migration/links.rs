@@ -6,7 +6,7 @@ use crds::feed::{ExposureReason, Flow, FlowDirection, TrafficReport};
 use crds::member_config::Protocol;
 
 /// Formats a flow of `member` as `CLIENT to SERVER TCP 80`.
-pub(crate) fn describe_flow(member: &str, flow: &Flow) -> String {
+pub fn describe_flow(member: &str, flow: &Flow) -> String {
     let service = describe_service(flow);
     match flow.direction {
         FlowDirection::Inbound => format!("{} to {member} {service}", flow.peer),

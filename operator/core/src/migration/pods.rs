@@ -118,6 +118,8 @@ pub struct MemberMigrationInputs<'a> {
     pub stale_endpoints: &'a BTreeSet<IpAddr>,
     /// All pods of the group.
     pub roster: &'a [PodState<'a>],
+    /// Whether an address is that of a member in a linked cluster.
+    pub is_linked_member: &'a dyn Fn(IpAddr) -> bool,
     /// Names of the nodes that are not ready.
     pub unready_nodes: &'a BTreeSet<String>,
     /// The NetworkPolicies of the GroupMember's namespace.

@@ -155,6 +155,7 @@ impl Simulation {
             is_recorded: self.is_recorded,
             stale_endpoints: &self.stale_endpoints,
             roster: &self.topic.as_ref().map(|it| it.pod_states(now)).unwrap_or_default(),
+            is_linked_member: &|_| false,
             unready_nodes: &self.unready_nodes,
             network_policies: &Vec::from_iter(&self.network_policies),
             plugin_policies: self.plugin_policies,

@@ -65,6 +65,9 @@ pub(super) fn group(mut group: GetVpnGroup) -> GetVpnGroup {
 fn link(mut link: LinkStatus) -> LinkStatus {
     link.message.clear();
     link.warnings.clear();
+    link.missing_networks.clear();
+    link.services.clear();
+    link.inbound_flows.clear();
     link
 }
 

@@ -53,6 +53,8 @@ pub(super) enum Key<'a> {
     ServiceNetworks,
     /// By the name of a link's group.
     Contact(&'a str),
+    /// The whole `status.links` of a group, by its namespace and name.
+    Links(&'a str, &'a str),
 }
 
 impl Key<'_> {

@@ -3,12 +3,13 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::{Arc, OnceLock};
 
-use crds::v1alpha1::{Admission, GetVpnGroup, GroupMember, SecurityAssociation};
+use crds::v1alpha1::{Admission, GetVpnGroup, GroupMember, LinkStatus, SecurityAssociation};
 use kube::Resource;
 
 use super::reads::Key;
 use super::settings::NamespaceResources;
 use super::{Index, normalize, replace};
+use crate::link::{self, validation::list_required};
 use crate::objects::labels::{Labels, NAMESPACE_NAME_LABEL};
 use crate::pods::admissions::{list_records, recorded_admissions};
 use crate::resources::deletion::is_in_effect;
@@ -21,6 +22,8 @@ pub(super) struct StoredGroup {
     pub(super) admissions: Option<Vec<Admission>>,
     /// Whether the status has the field. A group that was applied again has lost it.
     pub(super) has_record: bool,
+    /// The whole `status.links`, parts of which change too often for `settings`.
+    pub(super) links: Vec<LinkStatus>,
 }
 
 pub(super) struct StoredMember {
@@ -41,20 +44,34 @@ fn list_applying<'a, K: Resource + 'a>(objects: impl Iterator<Item = &'a Arc<K>>
 }
 
 impl Index {
-    pub(super) fn set_group(&mut self, namespace: &str, name: &str, new: Option<GetVpnGroup>) {
+    pub(super) fn set_group(&mut self, namespace: &str, name: &str, mut new: Option<GetVpnGroup>) {
+        if let Some(group) = &mut new {
+            let required = list_required(group, &self.options.namespace);
+            if let Some(status) =
+                group.status.as_mut().filter(|status| status.observed_generation < 0)
+            {
+                status.links = required;
+            }
+        }
         let groups = &mut self.namespace_mut(namespace).groups;
         let old = groups.remove(name);
         let new = new.map(|group| StoredGroup {
             has_record: group.status.as_ref().is_some_and(|status| status.admissions.is_some()),
             admissions: recorded_admissions(&group).map(<[_]>::to_vec),
+            links: link::list(&group).to_vec(),
             settings: reuse(old.as_ref().map(|old| &old.settings), normalize::group(group)),
         });
+        let has_same_links =
+            old.as_ref().map(|old| &old.links) == new.as_ref().map(|new| &new.links);
         let is_same = old.as_ref().zip(new.as_ref()).is_some_and(|(old, new)| {
             Arc::ptr_eq(&old.settings, &new.settings)
                 && old.admissions == new.admissions
                 && old.has_record == new.has_record
         });
         groups.extend(new.map(|group| (name.to_owned(), group)));
+        if !has_same_links {
+            self.counters.record_change(Key::Links(namespace, name));
+        }
         if !is_same {
             self.counters.record_change(Key::Admissions(namespace, name));
             self.refresh_all_resources();

@@ -380,6 +380,13 @@ impl<'a> View<'a> {
         self.index.contacts.get(&name).map(AsRef::as_ref)
     }
 
+    /// Returns the status of a link with the lists that [`Self::group`] leaves out.
+    pub fn whole_link(&self, key: GroupKey<'_>, site: &str) -> Option<&'a LinkStatus> {
+        self.read(Key::Links(key.namespace, key.name));
+        let group = self.objects(key.namespace).groups.get(key.name)?;
+        group.links.iter().find(|status| status.link.name == site)
+    }
+
     /// Returns `None` before the first scan.
     pub fn plugin_policies(&self) -> Option<&'a PluginPolicies> {
         self.read(Key::PluginPolicies);

@@ -28,29 +28,33 @@ use crate::workload::Identity;
 const MIN_STEP_SECONDS: i64 = 10;
 /// Number of unanswered probes after which the path counts as blocked.
 const MAX_LOST_PROBES: u32 = 8;
+/// Time for which the second step waits for plaintext from the other site to end.
+const MAX_PLAINTEXT_SECONDS: i64 = 30;
 /// Age up to which a pod may still be registering.
 const NEW_POD_SECONDS: i64 = 30;
 
-struct Member<'a> {
-    identity: &'a Identity,
+pub(super) struct Member<'a> {
+    pub(super) identity: &'a Identity,
     report: Option<&'a TrafficReport>,
     /// Whether it has missed a heartbeat, or has never connected.
     is_silent: bool,
 }
 
 impl Member<'_> {
-    fn name(&self) -> String {
+    pub(super) fn name(&self) -> String {
         format!("`{}/{}`", self.identity.namespace, self.identity.name)
     }
 }
 
 pub(super) struct Members<'a> {
-    view: &'a View<'a>,
+    pub(super) view: &'a View<'a>,
     group: &'a GetVpnGroup,
-    link: &'a LinkStatus,
+    pub(super) link: &'a LinkStatus,
     scope: Scope,
-    remote: Option<&'a SiteState>,
+    pub(super) remote: Option<&'a SiteState>,
     all: Vec<Member<'a>>,
+    /// Whether members may not have reported to this leader yet.
+    is_new_leader: bool,
 }
 
 impl<'a> Members<'a> {
@@ -76,7 +80,8 @@ impl<'a> Members<'a> {
             }
         };
         let all = pods.chain(hosts).map(observe).collect();
-        Self { view, group, link, scope, remote, all }
+        let is_new_leader = topic.is_none_or(|topic| topic.is_new(view.now.instant));
+        Self { view, group, link, scope, remote, all, is_new_leader }
     }
 
     fn name_all(&self, text: &str, matches: impl Fn(&Member<'_>) -> bool) -> Option<String> {
@@ -97,34 +102,29 @@ impl<'a> Members<'a> {
         self.view.now.seconds() - self.link.since_time.0.as_second()
     }
 
-    /// Names the members that keep the link from starting.
+    /// Returns for how long the first step watches the traffic.
+    pub(super) fn rehearsal_seconds(&self) -> i64 {
+        MIN_STEP_SECONDS.max(self.hold_seconds())
+    }
+
+    fn hold_seconds(&self) -> i64 {
+        self.group.spec.migration.clone().unwrap_or_default().hold_seconds.into()
+    }
+
+    /// Names the members that cannot take part, or that keep the link from starting.
     pub(super) fn describe_unfit(&self) -> Option<Finding> {
         let is_old =
             |member: &Member<'_>| member.report.is_some_and(|report| report.links.is_none());
-        let is_outside = |member: &Member<'_>| {
-            let is_linked = |address: &&IpAddr| {
-                self.scope
-                    .remote
-                    .iter()
-                    .any(|network| network.addr().is_ipv4() == address.is_ipv4())
-            };
-            member
-                .identity
-                .addresses
-                .iter()
-                .filter(is_linked)
-                .any(|address| !self.scope.is_local(*address))
-        };
         let text = "these members are too old for links; upgrade the node agents, and restart the pods that have a sidecar";
-        let unfit = self.name_all(text, is_old).or_else(|| {
-            self.name_all("`site.networks` lacks the addresses of these pods", is_outside)
-        });
-        let is_unknown =
-            |member: &Member<'_>| member.report.is_none() && self.age(member) > NEW_POD_SECONDS;
-        let unknown = || self.name_all("waiting for the reports of", is_unknown);
-        unfit
-            .map(|message| (REASON_MEMBERS_UNFIT, message))
-            .or_else(|| Some((REASON_MIGRATING, unknown()?)))
+        if let Some(message) = self.name_all(text, is_old) {
+            return Some((REASON_MEMBERS_UNFIT, message));
+        }
+        let is_unknown = |member: &Member<'_>| {
+            self.link.progress.step.is_none()
+                && member.report.is_none()
+                && self.age(member) > NEW_POD_SECONDS
+        };
+        Some((REASON_MIGRATING, self.name_all("waiting for the reports of", is_unknown)?))
     }
 
     /// Names the members that lack the current step. Only a removal skips those that are down,
@@ -148,10 +148,10 @@ impl<'a> Members<'a> {
     /// Returns what the next step would break, or what is wrong with an established link.
     pub(super) fn find_blocker(&self, has_key_servers: bool) -> Option<Finding> {
         let waiting = |message: String| Some((REASON_MIGRATING, message));
-        let Some(step) = self.link.progress.step else {
-            return waiting("waiting for the link's key servers".to_owned())
-                .filter(|_| !has_key_servers);
-        };
+        if !has_key_servers {
+            return waiting("waiting for the link's key servers".to_owned());
+        }
+        let step = self.link.progress.step?;
         let is_starting = step == InboundOnly && self.seconds_in_step() < NEW_POD_SECONDS;
         let lacks_keys = |member: &Member<'_>| {
             self.link_report(member).is_some_and(|report| !report.has_keys)
@@ -179,32 +179,53 @@ impl<'a> Members<'a> {
             return Some((REASON_PROBES_LOST, message));
         }
         if step > InboundOptional {
-            return None;
+            return self.keep_earlier_finding();
         }
-        let hold = self.group.spec.migration.clone().unwrap_or_default().hold_seconds;
         let seconds = match step {
-            InboundOnly => MIN_STEP_SECONDS.max(hold.into()),
-            _ => MIN_STEP_SECONDS.min(hold.into()),
+            InboundOnly => self.rehearsal_seconds(),
+            _ => MIN_STEP_SECONDS.min(self.hold_seconds()),
         };
         if self.seconds_in_step() < seconds {
             return waiting(format!("watching the traffic for {seconds} s"));
         }
-        let is_pending = |problem| !matches!(problem, MigrationProblem::NotAdopted { .. });
-        if let Some(message) = self.describe_problems("waiting for probes", is_pending) {
+        let is_unanswered = |problem| matches!(problem, MigrationProblem::Unanswered(_));
+        if let Some(message) = self.describe_problems("waiting for probes", is_unanswered) {
             return waiting(message);
         }
-        let asks = step == InboundOnly
-            && self.link.link.blocked_flows == BlockedFlows::Wait
-            && !link::has_cut_consent(self.group, self.link);
+        // What still arrives as plaintext after this time passes a node port, and is cut already.
+        let is_unencrypted = |problem| problem == MigrationProblem::Unencrypted;
+        if self.seconds_in_step() < MAX_PLAINTEXT_SECONDS
+            && let Some(message) =
+                self.describe_problems("packets are still unencrypted", is_unencrypted)
+        {
+            return waiting(message);
+        }
+        if !self.asks_before_cutting() {
+            return None;
+        }
         let flows = describe("encryption would cut these flows", self.list_cut_flows(seconds));
         let message = format!(
             "{}. Protect their other ends, exempt them with `bypass`, or set `blockedFlows: Cut` (`link add --cut-flows`)",
-            flows.filter(|_| asks)?
+            flows?
         );
         Some((REASON_WOULD_CUT, message))
     }
 
-    fn reports(&self) -> impl Iterator<Item = (&Member<'a>, &'a TrafficReport)> {
+    pub(super) fn asks_before_cutting(&self) -> bool {
+        self.link.progress.step == Some(InboundOnly)
+            && self.link.link.blocked_flows == BlockedFlows::Wait
+            && !link::has_cut_consent(self.group, self.link)
+    }
+
+    /// A new leader has no reports at first, which must not look like a repair.
+    fn keep_earlier_finding(&self) -> Option<Finding> {
+        let mut reasons = [REASON_PROBES_LOST, REASON_KEYS_MISSING].into_iter();
+        let reason = reasons.find(|reason| *reason == self.link.reason)?;
+        let is_incomplete = self.all.iter().any(|member| member.report.is_none());
+        (self.is_new_leader && is_incomplete).then(|| (reason, self.link.message.clone()))
+    }
+
+    pub(super) fn reports(&self) -> impl Iterator<Item = (&Member<'a>, &'a TrafficReport)> {
         let responding = self.all.iter().filter(|member| !member.is_silent);
         responding.filter_map(|member| Some((member, member.report?)))
     }
@@ -246,10 +267,7 @@ impl<'a> Members<'a> {
         let mut found = BTreeSet::new();
         for (member, report) in self.reports() {
             let name = member.name();
-            let is_active = |(flow, idle): &&(Flow, u32)| {
-                flow.reason == ExposureReason::Migrating && i64::from(*idle) < window_seconds
-            };
-            let flows = report.flows.iter().filter(is_active).map(|(flow, _)| flow);
+            let flows = list_recent(report, ExposureReason::Migrating, window_seconds);
             let flows: Vec<_> = flows.filter(|flow| is_outsider(flow.peer)).collect();
             found.extend(
                 flows.iter().map(|flow| format!("{} (not a member)", describe_flow(&name, flow))),
@@ -293,4 +311,16 @@ impl<'a> Members<'a> {
         }
         steps.first().copied().zip(steps.last().copied())
     }
+}
+
+/// Returns the flows with `reason` that had a packet in the last `seconds`.
+pub(super) fn list_recent(
+    report: &TrafficReport,
+    reason: ExposureReason,
+    seconds: i64,
+) -> impl Iterator<Item = &Flow> {
+    let flows = report.flows.iter();
+    let recent =
+        flows.filter(move |(flow, idle)| flow.reason == reason && i64::from(*idle) < seconds);
+    recent.map(|(flow, _)| flow)
 }

@@ -8,16 +8,14 @@ use crds::feed::FlowDirection::{Inbound, Outbound};
 use crds::v1alpha1::{GetVpnGroup, LinkStatus};
 use ipnet::IpNet;
 
+use super::services::list_ports;
 use crate::cluster::configuration::network_policies::{build_policies, resolve_addresses};
 use crate::cluster::groups;
 use crate::cluster::index::{Selection, View};
 use crate::link;
 use crate::link::site_state::Contact;
 use crate::objects::list_utils::join;
-use crate::pods::services::shared::list_shared_services;
 use crate::resources::group_sharing::GroupKey;
-
-const MAX_WARNINGS: usize = 16;
 
 pub(super) fn list_warnings(
     view: &View<'_>,
@@ -40,12 +38,7 @@ pub(super) fn list_warnings(
     let scope = link::scope(link);
     let remedy = format!("allow the `ipBlock` {}", join(&scope.remote, ", "));
     let namespaces = groups::list_namespaces(view, key);
-    let mut ports = Vec::new();
-    for namespace in &namespaces {
-        let services =
-            list_shared_services(view.services(namespace), || view.endpoint_slices(namespace));
-        ports.extend(services.iter().flat_map(|service| service.export()));
-    }
+    let ports = list_ports(view, key);
     let with_policies =
         |name: &&String| !ports.is_empty() && !view.network_policies(name).is_empty();
     for namespace in namespaces.iter().filter(with_policies) {
@@ -88,5 +81,5 @@ pub(super) fn list_warnings(
             }
         }
     }
-    warnings.into_iter().take(MAX_WARNINGS).collect()
+    warnings.into_iter().collect()
 }

@@ -15,6 +15,7 @@ use crate::cluster::groups;
 use crate::cluster::index::{Selection, View};
 use crate::cluster::node_agents::has_node_placement;
 use crate::feed::{MembershipTopic, PodState, is_node_ready};
+use crate::link;
 use crate::migration::plugin_policies::{NamespacePods, REASON_NOT_ENFORCED};
 use crate::migration::{self, MigrationPlanner, pods};
 use crate::objects::conditions::{CONDITION_MIGRATED, CONDITION_STALLED, ConditionUpdate};
@@ -188,6 +189,14 @@ impl AcceptedMember<'_> {
             terminating: &terminating,
             stale_endpoints: &list_stale_endpoints(status.step),
             roster: &self.topic.map_or_else(Vec::new, |topic| topic.pod_states(view.now.instant)),
+            is_linked_member: &|address| {
+                let contact =
+                    link::find_by_address(group, address).and_then(|link| view.contact(link));
+                let state = contact.and_then(|contact| contact.state.as_ref());
+                state.is_some_and(|state| {
+                    link::is_complete(&state.progress) && state.is_member(address)
+                })
+            },
             unready_nodes: &unready_nodes.map(ResourceExt::name_any).collect(),
             network_policies: &view.network_policies(self.namespace()),
             plugin_policies: plugin_policies.map(|condition| condition.message.as_str()),

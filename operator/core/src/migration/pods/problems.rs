@@ -4,11 +4,11 @@ use std::collections::{BTreeMap, BTreeSet, HashMap};
 use std::net::IpAddr;
 use std::time::Duration;
 
-use crds::feed::{Flow, FlowDirection, MigrationProblem, TrafficReport};
+use crds::feed::{ExposureReason, Flow, FlowDirection, MigrationProblem, TrafficReport};
 use crds::v1alpha1::MigrationStep::{self, InboundOnly};
 use crds::v1alpha1::{BlockedFlows, OpenConnections};
 
-use super::{MemberMigrationInputs, OwnPods};
+use super::{FLOW_REPORT_SECONDS, MemberMigrationInputs, OwnPods};
 use crate::feed::PodState;
 use crate::link;
 use crate::migration::links::{describe_flow, describe_service, has_only_exceptions};
@@ -211,6 +211,17 @@ impl MemberMigrationInputs<'_> {
         let denied = report.denied_flows.iter().filter(|flow| waits(flow.peer));
         let mut found: Vec<_> =
             denied.map(|flow| (describe_flow(pod, flow), Problem::Denied)).collect();
+        // Such a member sends plaintext only if it addresses a node port or a load balancer.
+        for (flow, idle) in &report.flows {
+            if (flow.reason, flow.direction) == (ExposureReason::Migrating, FlowDirection::Inbound)
+                && i64::from(*idle) < i64::from(FLOW_REPORT_SECONDS)
+                && waits(flow.peer)
+                && (self.is_linked_member)(flow.peer)
+            {
+                let text = describe_flow(pod, flow) + " (through a node port or load balancer)";
+                found.push((text, Problem::CutByLink));
+            }
+        }
         for (peer, problem) in &report.problems {
             if waits(*peer) && !has_only_exceptions(report, *peer) {
                 let flow = report.flows.iter().find(|(flow, _)| flow.peer == *peer);
