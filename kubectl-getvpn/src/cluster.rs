@@ -25,6 +25,7 @@ pub mod keying;
 pub mod member;
 pub mod object_reference;
 pub mod permissions;
+pub mod pod_networks;
 pub mod port_forward;
 pub mod preflight;
 pub mod prometheus;

@@ -72,7 +72,8 @@ pub struct AddHostArgs {
     /// The interfaces that face the members; by default those that have the host's addresses
     #[arg(long, value_delimiter = ',', value_name = "NAMES")]
     pub interface: Vec<String>,
-    /// The networks of all pods; by default the /16 or /56 around each node's `podCIDRs`
+    /// The networks of all pods; by default those in the cluster's configuration, or else the /16 or
+    /// /56 around each node's `podCIDRs`
     #[arg(long, value_delimiter = ',', value_name = "NETWORKS", value_parser = parse_network)]
     pub pod_networks: Vec<IpNet>,
     /// Where the host reaches the operator; by default the addresses of Service getvpn-external

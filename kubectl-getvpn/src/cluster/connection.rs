@@ -2,6 +2,7 @@
 
 use std::ffi::OsStr;
 use std::fmt::Debug;
+use std::path::Path;
 
 use kube::api::{DeleteParams, ListParams, Patch, PatchParams, PostParams};
 use kube::client::ClientBuilder;
@@ -223,6 +224,37 @@ where
         object.inspect_err(|error| runtime::print_error!("note: {error}")).ok()
     });
     Ok(valid.collect())
+}
+
+/// Returns the arguments for one of several clusters. `name` is a context, or else a kubeconfig file.
+///
+/// Installers give every cluster's user the same name, and a merged kubeconfig keeps only the first.
+/// So a context is taken from its own file, if that has all it needs.
+pub fn select_cluster(
+    args: &ClusterArguments,
+    name: &str,
+) -> Result<ClusterArguments, ClusterError> {
+    let has_context = |file: &Kubeconfig| file.contexts.iter().any(|named| named.name == name);
+    let mut selected = ClusterArguments { context: Some(name.to_owned()), ..args.clone() };
+    if Path::new(name).is_file() && !load_kubeconfig(args)?.as_ref().is_some_and(has_context) {
+        selected.kubeconfig = Some(name.into());
+        selected.context = load_kubeconfig(&selected)?.and_then(|file| file.current_context);
+    } else if args.kubeconfig.is_none() {
+        let paths = std::env::var_os("KUBECONFIG").unwrap_or_default();
+        let files = std::env::split_paths(&paths);
+        let mut files = files.filter_map(|path| Some((Kubeconfig::read_from(&path).ok()?, path)));
+        let own = files.find(|(file, _)| has_context(file));
+        selected.kubeconfig = own.filter(|(file, _)| is_complete(file, name)).map(|(_, path)| path);
+    }
+    Ok(selected)
+}
+
+fn is_complete(file: &Kubeconfig, context: &str) -> bool {
+    let named = file.contexts.iter().find(|named| named.name == context);
+    named.and_then(|named| named.context.as_ref()).is_some_and(|context| {
+        file.clusters.iter().any(|cluster| cluster.name == context.cluster)
+            && file.auth_infos.iter().any(|user| Some(&user.name) == context.user.as_ref())
+    })
 }
 
 fn wrap_kubeconfig_error(error: &dyn std::error::Error) -> ClusterError {

@@ -29,6 +29,9 @@ pub enum ClusterError {
         "getvpn is not installed in the cluster at {0}; check --context, or run `kubectl getvpn install`"
     )]
     NotInstalled(String),
+    /// An error in one of the clusters that a command names.
+    #[error("{0}: {1}")]
+    InCluster(String, Box<Self>),
     /// A Secret has missing or invalid credentials.
     #[error("Secret {name}: {message}")]
     Credentials { name: String, message: String },
@@ -83,9 +86,10 @@ pub(crate) fn is_forbidden(error: &kube::Error) -> bool {
 
 impl ClusterError {
     /// Returns the process exit code: 2 for usage or environment errors, otherwise 1.
-    pub const fn exit_code(&self) -> u8 {
+    pub fn exit_code(&self) -> u8 {
         match self {
             Self::Usage(_) | Self::NoCluster(_) => 2,
+            Self::InCluster(_, error) => error.exit_code(),
             _ => 1,
         }
     }
@@ -98,6 +102,9 @@ impl ClusterError {
     /// Turns the API server's refusal of a request that precedes all changes into one of the
     /// command. Other errors are returned unchanged.
     pub fn into_refusal(self) -> Self {
+        if let Self::InCluster(name, error) = self {
+            return Self::InCluster(name, Box::new(error.into_refusal()));
+        }
         let Self::Api { source, .. } = &self else {
             return self;
         };

@@ -6,8 +6,7 @@ use std::net::{IpAddr, SocketAddr};
 use crds::host::SERVICE;
 use crds::pod::ENROLMENT_CONFIG_MAP;
 use crds::v1alpha1::GroupMember;
-use ipnet::IpNet;
-use k8s_openapi::api::core::v1::{ConfigMap, Node, Service};
+use k8s_openapi::api::core::v1::{ConfigMap, Node, Service, ServicePort};
 use kube::api::ListParams;
 use kube::{Api, ResourceExt};
 use operator_core::pods::services::cluster_ips_of_service;
@@ -57,24 +56,6 @@ pub async fn list_nodes(connection: &Connection) -> Result<Vec<Node>, ClusterErr
     Ok(nodes.map_err(ClusterError::wrap_api_error("list nodes"))?.items)
 }
 
-/// Returns the nodes' pod CIDRs, widened to the usual size of a cluster to cover future nodes.
-pub async fn guess_pod_networks(connection: &Connection) -> Result<Vec<IpNet>, ClusterError> {
-    let cidrs =
-        list_nodes(connection).await?.into_iter().flat_map(|it| it.spec?.pod_cidrs).flatten();
-    let widened = cidrs.filter_map(|text| {
-        let cidr: IpNet = text.parse().ok()?;
-        let usual = if cidr.addr().is_ipv4() { 16 } else { 56 };
-        IpNet::new(cidr.addr(), cidr.prefix_len().min(usual)).ok()
-    });
-    match IpNet::aggregate(&widened.collect()) {
-        networks if networks.is_empty() => Err(ClusterError::Usage(
-            "the nodes have no `podCIDRs`; name the networks of the pods with --pod-networks"
-                .to_owned(),
-        )),
-        networks => Ok(networks),
-    }
-}
-
 /// The operator's endpoint for hosts.
 pub struct ExternalEndpoint {
     service: Service,
@@ -98,12 +79,34 @@ impl ExternalEndpoint {
         Ok(Self { service, files: files.data.unwrap_or_default() })
     }
 
+    /// Returns the IP addresses, or else the host names of the load balancer, each with the port.
+    pub async fn addresses_or_names(
+        &self,
+        connection: &Connection,
+    ) -> Result<Vec<String>, ClusterError> {
+        let balancer = self.service.status.iter().flat_map(|status| &status.load_balancer);
+        let ingress = balancer.flat_map(|balancer| &balancer.ingress).flatten();
+        let port = self.port().port;
+        let names =
+            ingress.filter_map(|ingress| Some(format!("{}:{port}", ingress.hostname.as_ref()?)));
+        let names: Vec<_> = names.collect();
+        if external_ips(&self.service).is_empty() && !names.is_empty() {
+            return Ok(names);
+        }
+        Ok(self.addresses(connection).await?.iter().map(ToString::to_string).collect())
+    }
+
+    fn port(&self) -> ServicePort {
+        let mut ports = self.service.spec.iter().flat_map(|spec| &spec.ports).flatten();
+        ports.next().cloned().unwrap_or_default()
+    }
+
     pub async fn addresses(
         &self,
         connection: &Connection,
     ) -> Result<Vec<SocketAddr>, ClusterError> {
         let spec = self.service.spec.clone().unwrap_or_default();
-        let port = spec.ports.into_iter().flatten().next().unwrap_or_default();
+        let port = self.port();
         let external: Vec<_> =
             external_ips(&self.service).iter().filter_map(|it| it.parse().ok()).collect();
         let (addresses, port) = match (spec.type_.as_deref(), port.node_port) {
@@ -128,7 +131,7 @@ impl ExternalEndpoint {
                 Ok(addresses.into_iter().map(|it| SocketAddr::new(it, port)).collect())
             }
             _ => Err(ClusterError::Usage(format!(
-                "Service {SERVICE} has no external IP address; wait for one, or name the load balancer's addresses with --operator"
+                "Service {SERVICE} has no external IP address; wait for one, or name the load balancer's IP addresses with --operator"
             ))),
         }
     }

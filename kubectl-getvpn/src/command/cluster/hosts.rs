@@ -25,9 +25,10 @@ use crate::cli::AddHostArgs;
 use crate::cluster::addresses::namespaced_name;
 use crate::cluster::connection::Connection;
 use crate::cluster::error::ClusterError;
-use crate::cluster::hosts::{ExternalEndpoint, find_host, guess_pod_networks};
+use crate::cluster::hosts::{ExternalEndpoint, find_host};
 use crate::cluster::installation::Installation;
 use crate::cluster::permissions::{Permissions, Scope};
+use crate::cluster::pod_networks::PodNetworks;
 use crate::cluster::resources;
 use crate::cluster::table::{format_value, render_section, render_structured};
 use crate::command::rekey_progress::POLL_INTERVAL;
@@ -144,7 +145,10 @@ impl ClusterSession {
             return Ok(api.get(name).await.map_err(failed())?);
         }
         if args.pod_networks.is_empty() {
-            spec["host"]["podNetworks"] = json!(guess_pod_networks(connection).await?);
+            let found =
+                PodNetworks::find(&Installation::find(connection).await?.namespaced).await?;
+            runtime::print_error!("note: {}", found.describe());
+            spec["host"]["podNetworks"] = json!(found.networks);
         }
         spec["host"]["token"] = token;
         spec["failClosed"] = json!({

@@ -1,41 +1,34 @@
 //! The `link` commands, which work on several clusters at once.
 
 mod add;
+mod declaration;
+mod names;
+mod networks;
 mod remove;
+pub(super) mod status;
 
 use std::process::ExitCode;
 
+use crds::pod::{ENROLMENT_CONFIG_MAP, TRUST_FILE};
 use crds::v1alpha1::{GetVpnGroup, Link, LinkStatus, Site};
+use k8s_openapi::api::core::v1::ConfigMap;
 use kube::ResourceExt;
-use operator_core::health::{self, REASON_OPERATOR_TOO_OLD, REASON_STATUS_STALE};
-use operator_core::link::{self, REASON_ESTABLISHED};
+use operator_core::link::{self, REASON_ESTABLISHED, identity};
 use operator_core::objects::list_utils::join;
-use serde_json::{Map, Value, json};
+use serde_json::{Map, json};
 
 use super::protect::patch_group;
-use crate::cli::{ClusterArguments, LinkCommand};
-use crate::cluster::connection::Connection;
-use crate::cluster::diagnosis;
-use crate::cluster::diagnosis_context::fetch_operator_objects;
+use crate::cli::{ClusterArguments, ClusterPair, LinkCommand};
+use crate::cluster::connection::{Connection, select_cluster};
 use crate::cluster::error::ClusterError;
 use crate::cluster::installation::Installation;
 use crate::cluster::permissions::{Permissions, Scope};
 use crate::cluster::resources;
-use crate::cluster::table::{Column, render};
-use crate::command::{CommandError, exit_code_for_checks};
+use crate::command::CommandError;
+use names::NameHints;
 
 const ANNOTATIONS: [&str; 3] =
     [link::ABANDON_ANNOTATION, link::ABANDON_GENERATION_ANNOTATION, link::CUT_FLOWS_ANNOTATION];
-
-pub(super) const COLUMNS: &[Column] = &[
-    Column::new("SITE", "/site"),
-    Column::new("LINK", "/link"),
-    Column::new("STATE", "/reason"),
-    Column::new("NETWORKS", "/networks"),
-    Column::new_wide_only("STEP", "/step"),
-    Column::new_wide_only("KEY-SERVERS", "/keyServerSite"),
-    Column::new("MESSAGE", "/message"),
-];
 
 pub(super) async fn run(
     arguments: &ClusterArguments,
@@ -43,72 +36,9 @@ pub(super) async fn run(
 ) -> Result<ExitCode, CommandError> {
     match command {
         LinkCommand::Add(add) => add::run(arguments, &add).await,
-        LinkCommand::Status { contexts } => show_status(arguments, contexts).await,
+        LinkCommand::Status { contexts } => status::run(arguments, contexts).await,
         LinkCommand::Remove { pair, now } => remove::run(arguments, &pair, now).await,
     }
-}
-
-pub(super) fn build_row(link: &LinkStatus) -> Value {
-    json!({
-        "site": link.site.name,
-        "link": link.link.name,
-        "reason": link.reason,
-        "networks": link.link.networks,
-        "step": link.progress.step,
-        "keyServerSite": (&link.site.name).min(&link.link.name),
-        "message": link.message,
-        "warnings": link.warnings,
-    })
-}
-
-async fn show_status(
-    arguments: &ClusterArguments,
-    contexts: Vec<String>,
-) -> Result<ExitCode, CommandError> {
-    let mut contexts: Vec<_> = contexts.into_iter().map(Some).collect();
-    if contexts.is_empty() {
-        contexts.push(arguments.context.clone());
-    }
-    let mut links = Vec::new();
-    let mut is_complete = true;
-    for context in contexts {
-        let connection = connect_to_operator(arguments, context).await?;
-        for group in resources::list_groups(&connection, None).await? {
-            let is_known = |declared: &&Link| {
-                link::list(&group).iter().any(|link| link.link.name == declared.name)
-            };
-            for declared in group.spec.links.iter().filter(|link| !is_known(link)) {
-                is_complete = false;
-                let name = &declared.name;
-                runtime::print_error!("the operator has not seen the link to `{name}` yet");
-            }
-            if !link::list(&group).is_empty() {
-                let now = diagnosis::unix_now();
-                let operator = fetch_operator_objects(&connection).await?;
-                let mut problems = health::read(&group, now);
-                problems.retain(|problem| {
-                    [REASON_STATUS_STALE, REASON_OPERATOR_TOO_OLD].contains(&&*problem.reason)
-                });
-                for problem in
-                    operator.check(&connection.namespace, now).into_iter().chain(problems)
-                {
-                    is_complete &= !problem.needs_attention();
-                    let site = group.spec.site.as_ref().map_or("this site", |site| &site.name);
-                    runtime::print_error!("warning: {site}: {}", problem.message);
-                }
-            }
-            links.extend_from_slice(link::list(&group));
-        }
-    }
-    if links.is_empty() && arguments.output.is_table() {
-        runtime::print_error!("There are no links; `kubectl getvpn link add` creates one.");
-    } else {
-        let rows: Vec<_> = links.iter().map(build_row).collect();
-        try_print!("{}", render(arguments.output, &rows, COLUMNS));
-    }
-    links.iter().for_each(print_warnings);
-    let is_established = links.iter().all(|link| link.reason == REASON_ESTABLISHED);
-    Ok(exit_code_for_checks(is_complete && is_established && !links.is_empty()))
 }
 
 fn print_warnings(link: &LinkStatus) {
@@ -118,24 +48,34 @@ fn print_warnings(link: &LinkStatus) {
     }
 }
 
-/// Returns a connection to the operator's namespace.
+/// Returns a connection to the operator's namespace. Errors start with `name`.
 async fn connect_to_operator(
-    arguments: &ClusterArguments,
-    context: Option<String>,
+    cluster: &ClusterArguments,
+    name: Option<&str>,
 ) -> Result<Connection, ClusterError> {
-    let arguments = ClusterArguments { context, all_namespaces: false, ..arguments.clone() };
-    let connection = Connection::open(&arguments).await?;
-    let found = Installation::find(&connection).await;
-    let installation = found.map_err(|error| error.with_server_url(&connection.server))?;
-    Ok(installation.namespaced)
+    let connect = async {
+        let cluster = ClusterArguments { all_namespaces: false, ..cluster.clone() };
+        let connection = Connection::open(&cluster).await?;
+        let found = Installation::find(&connection).await;
+        Ok(found.map_err(|error| error.with_server_url(&connection.server))?.namespaced)
+    };
+    connect.await.map_err(|error| match name {
+        Some(name) => ClusterError::InCluster(name.to_owned(), Box::new(error)),
+        None => error,
+    })
 }
 
 /// The group at one end of a link.
+#[derive(Clone)]
 struct End {
+    /// The command's argument: a context or a file.
     context: String,
+    hints: NameHints,
     connection: Connection,
     /// As it was when the command started.
     group: GetVpnGroup,
+    /// The operator's CA, which identifies the cluster.
+    ca_bundle: String,
 }
 
 impl End {
@@ -144,7 +84,8 @@ impl End {
         context: &str,
         name: &str,
     ) -> Result<Self, ClusterError> {
-        let connection = connect_to_operator(arguments, Some(context.to_owned())).await?;
+        let cluster = select_cluster(arguments, context)?;
+        let connection = connect_to_operator(&cluster, Some(context)).await?;
         let found = connection.namespaced_api().get_opt(name).await;
         let operation = format!("read the group of {context}");
         let group = found.map_err(ClusterError::wrap_api_error(operation))?;
@@ -154,7 +95,30 @@ impl End {
                 connection.namespace
             ))
         })?;
-        Ok(Self { context: context.to_owned(), connection, group })
+        let files = connection.namespaced_api::<ConfigMap>().get(ENROLMENT_CONFIG_MAP).await;
+        let operation = format!("read the operator's CA in {context}");
+        let files = files.map_err(ClusterError::wrap_api_error(operation))?;
+        Ok(Self {
+            context: context.to_owned(),
+            hints: NameHints::new(context, cluster.context.as_deref(), &connection.server),
+            connection,
+            group,
+            ca_bundle: files.data.unwrap_or_default().remove(TRUST_FILE).unwrap_or_default(),
+        })
+    }
+
+    /// Returns the name that this cluster has, or by which `other` knows it.
+    fn known_name<'a>(&'a self, other: &'a Self) -> Option<&'a str> {
+        let leaving = link::list(&self.group).first().map(|link| &link.site);
+        match self.group.spec.site.as_ref().or(leaving) {
+            Some(site) => Some(&site.name),
+            None => Some(&identity::find_by_ca(&other.group, &self.ca_bundle)?.name),
+        }
+    }
+
+    /// `site` is this cluster's name.
+    fn is_rebuilt(&self, pair: &ClusterPair, site: &str) -> bool {
+        pair.rebuilt.iter().any(|name| *name == self.context || name == site)
     }
 
     fn refuse(&self, problem: impl std::fmt::Display) -> CommandError {
@@ -167,11 +131,7 @@ impl End {
 
     /// Returns a copy whose writes the API server only checks.
     fn dry_run(&self) -> Self {
-        Self {
-            context: self.context.clone(),
-            connection: self.connection.dry_run(),
-            group: self.group.clone(),
-        }
+        Self { connection: self.connection.dry_run(), ..self.clone() }
     }
 
     /// Applies `change` to the group's links and annotations, and returns the result.

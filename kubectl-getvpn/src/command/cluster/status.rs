@@ -232,8 +232,8 @@ impl ClusterSession {
         }
         let links = status.links;
         if !links.is_empty() {
-            let rows: Vec<_> = links.iter().map(link::build_row).collect();
-            try_println!("Links\n{}", render(self.output, &rows, link::COLUMNS));
+            let rows: Vec<_> = links.iter().map(link::status::build_row).collect();
+            try_println!("Links\n{}", render(self.output, &rows, link::status::COLUMNS));
         }
         let (findings, notes): (Vec<_>, Vec<_>) =
             problems.iter().partition(|problem| diagnosis::prevents_all_clear(problem));

@@ -4,40 +4,28 @@ use std::process::ExitCode;
 use std::time::{Duration, Instant};
 
 use crds::Kind;
-use crds::pod::TRUST_FILE;
-use crds::v1alpha1::{BlockedFlows, Cidr, GetVpnGroup, Link, LinkStatus, Site};
+use crds::v1alpha1::{GetVpnGroup, LinkEncryption, LinkStatus};
 use kube::ResourceExt;
-use operator_core::link::validation::{LocalAddresses, check_group, check_link};
 use operator_core::link::{
-    self, REASON_ESTABLISHED, REASON_MEMBERS_UNFIT, REASON_REFUSED, REASON_UNREACHABLE,
-    REASON_UNROUTED, REASON_WOULD_CUT,
+    self, REASON_ESTABLISHED, REASON_MEMBERS_UNFIT, REASON_REBUILT, REASON_REFUSED,
+    REASON_UNREACHABLE, REASON_UNROUTED, REASON_WOULD_CUT,
 };
 use operator_core::pods::namespace_protection::export_for_git;
-use operator_core::pods::node_context::pod_location_for_node;
 use runtime::clock;
 use serde_json::json;
 
-use super::{End, describe_ends, find_status, print_warnings, remove_annotations, set_link};
-use crate::cli::{AddLinkArgs, ClusterArguments, OutputFormat, parse_site_name};
-use crate::cluster::hosts::{ExternalEndpoint, guess_pod_networks, list_nodes};
-use crate::cluster::preflight::translates_services_in_sockets;
+use super::declaration::{Declaration, prepare};
+use super::{describe_ends, find_status, print_warnings, remove_annotations, set_link};
+use crate::cli::{AddLinkArgs, ClusterArguments, OutputFormat};
 use crate::cluster::table::render_structured;
-use crate::command::cluster::ClusterSession;
 use crate::command::cluster::protect::progress::wait_until_or_advise;
 use crate::command::{CommandError, exit_code_for_checks};
 
 /// Time for which an obstacle must last, because each operator sees the other's changes late.
 const OBSTACLE_DURATION: Duration = Duration::from_secs(5);
 /// The reasons with which a link that has not started is withdrawn.
-const REFUSALS: [&str; 4] =
-    [REASON_REFUSED, REASON_UNREACHABLE, REASON_UNROUTED, REASON_MEMBERS_UNFIT];
-
-/// What one cluster declares.
-struct Declaration {
-    end: End,
-    site: Site,
-    link: Link,
-}
+const REFUSALS: [&str; 5] =
+    [REASON_REFUSED, REASON_REBUILT, REASON_UNREACHABLE, REASON_UNROUTED, REASON_MEMBERS_UNFIT];
 
 pub(super) async fn run(
     arguments: &ClusterArguments,
@@ -62,137 +50,35 @@ pub(super) async fn run(
         return Ok(exit_code_for_checks(false));
     }
     for declaration in &pair {
-        declaration.end.write(remove_annotations).await?;
+        declaration.require_encryption().await?;
     }
     try_println!(
-        "The members of {} and {} now exchange only encrypted packets, under the link's own group key.",
+        "The members of {} and {} now encrypt what they send to each other's pod addresses and to shared Services. Calls through node ports and load balancers are not encrypted.",
         pair[0].site.name,
         pair[1].site.name
     );
     Ok(ExitCode::SUCCESS)
 }
 
-async fn prepare(
-    arguments: &ClusterArguments,
-    args: &AddLinkArgs,
-) -> Result<[Declaration; 2], CommandError> {
-    let contexts = [&args.pair.first, &args.pair.second];
-    let mut named = args
-        .site
-        .iter()
-        .map(|(context, _)| context)
-        .chain(args.pod_networks.iter().map(|(context, _)| context))
-        .chain(args.operator.iter().map(|(context, _)| context));
-    if let Some(unknown) = named.find(|context| !contexts.contains(context)) {
-        return Err(CommandError::usage_error(format!(
-            "a flag names the context `{unknown}`, but the link is between `{}` and `{}`",
-            contexts[0], contexts[1]
-        )));
-    }
-    let first = End::open(arguments, contexts[0], &args.pair.group).await?;
-    let second = End::open(arguments, contexts[1], &args.pair.group).await?;
-    if first.group.uid() == second.group.uid() {
-        return Err(second.refuse(format!("it is the same cluster as {}", first.context)));
-    }
-    let (first_site, to_first) = describe_cluster(&first, args).await?;
-    let (second_site, to_second) = describe_cluster(&second, args).await?;
-    let pair = [(first, first_site, to_second), (second, second_site, to_first)]
-        .map(|(end, site, link)| Declaration { end, site, link });
-    for declaration in &pair {
-        declaration.check(arguments.output).await?;
-    }
-    Ok(pair)
-}
-
-/// Returns the cluster's own `site`, and the entry that names it in the other's `links`.
-async fn describe_cluster(end: &End, args: &AddLinkArgs) -> Result<(Site, Link), CommandError> {
-    fn select<T: Clone>(flags: &[(String, Vec<T>)], context: &str) -> Vec<T> {
-        let matching = flags.iter().filter(|(name, _)| name == context);
-        matching.flat_map(|(_, values)| values.clone()).collect()
-    }
-    let connection = &end.connection;
-    let context = &end.context;
-    check_group(&end.group, &connection.namespace).map_err(|problem| end.refuse(problem))?;
-    let current = end.group.spec.site.as_ref();
-    let name = select(&args.site, context).pop();
-    let name = match name.or(current.map(|site| site.name.clone())) {
-        Some(name) => name,
-        None => derive_site_name(context).map_err(|rule| {
-            end.refuse(format!("{rule}; choose one with --site '{context}=NAME'"))
-        })?,
-    };
-    let mut networks = select(&args.pod_networks, context);
-    if networks.is_empty() {
-        networks = match current {
-            Some(site) => operator_core::resources::host::parse_networks(&site.networks),
-            None => guess_pod_networks(connection).await.map_err(|error| end.refuse(error))?,
-        };
-    }
-    let networks: Vec<_> = networks.iter().map(|network| Cidr(network.to_string())).collect();
-    let endpoint = ExternalEndpoint::read(connection).await;
-    let mut endpoint = endpoint.map_err(|error| end.refuse(error))?;
-    let mut addresses = select(&args.operator, context);
-    if addresses.is_empty() {
-        addresses = endpoint.addresses(connection).await.map_err(|error| end.refuse(error))?;
-    }
-    let addresses = addresses.iter().map(ToString::to_string).collect();
-    let ca_bundle = endpoint.files.remove(TRUST_FILE).unwrap_or_default();
-    let site = Site::new(&name, networks.clone());
-    let mut link = Link::new(name, networks, addresses, ca_bundle);
-    // In Git, no command runs that could consent to one step.
-    if args.cut_flows && args.dry_run {
-        link.blocked_flows = BlockedFlows::Cut;
-    }
-    Ok((site, link))
-}
-
-/// Clouds and tools put an account or a user before the cluster's name.
-pub(super) fn derive_site_name(context: &str) -> Result<String, String> {
-    let name = context.rsplit(['/', '_', '@', ':']).next();
-    parse_site_name(name.and_then(|name| name.split('.').next()).unwrap_or(context))
-}
-
 impl Declaration {
-    /// Returns what the group had when the command started.
-    fn previous(&self) -> Option<(&Site, &Link)> {
-        let spec = &self.end.group.spec;
-        let link = spec.links.iter().find(|link| link.name == self.link.name);
-        spec.site.as_ref().zip(link)
-    }
-
-    async fn check(&self, output: OutputFormat) -> Result<(), CommandError> {
-        let end = &self.end;
-        let spec = &self.end.group.spec;
-        let is_renamed = spec.site.as_ref().is_some_and(|site| site.name != self.site.name);
-        if is_renamed && link::list_active(&end.group).next().is_some() {
-            return Err(end.refuse("its site name cannot change while it has links"));
-        }
-        let nodes = list_nodes(&end.connection).await?;
-        let nodes = nodes.iter().flat_map(|node| pod_location_for_node(node).node_addresses);
-        let local = LocalAddresses { nodes: nodes.collect(), ..LocalAddresses::default() };
-        check_link(&self.site, &self.link, &spec.links, &local)
-            .map_err(|problem| end.refuse(problem))?;
-        let session = ClusterSession { connection: end.connection.clone(), output };
-        if translates_services_in_sockets(&session.read_network_state().await?) {
+    async fn require_encryption(&self) -> Result<(), CommandError> {
+        let require = |group: &mut GetVpnGroup| {
+            remove_annotations(group);
+            for link in group.spec.links.iter_mut().filter(|link| link.name == self.link.name) {
+                link.encryption = LinkEncryption::Required;
+            }
+        };
+        let written = self.end.write(require).await?;
+        let mut links = written.iter().flat_map(|group| &group.spec.links);
+        if links
+            .any(|link| link.name == self.link.name && link.encryption != LinkEncryption::Required)
+        {
             runtime::print_error!(
-                "note: {}: Cilium translates Services in the pods' sockets, so shared Services have only local endpoints there; set `socketLB.hostNamespaceOnly=true` in its chart",
-                end.context
+                "note: {}: its CRDs cannot require encryption after a rebuild; upgrade getvpn there, and repeat this command",
+                self.end.context
             );
         }
         Ok(())
-    }
-
-    /// `end` is this declaration's, or its dry run.
-    async fn write(&self, end: &End) -> Result<(), CommandError> {
-        let declare = |group: &mut GetVpnGroup| {
-            remove_annotations(group);
-            set_link(group, &self.link.name, Some((&self.site, &self.link)));
-        };
-        if end.write(declare).await?.is_some_and(|group| group.spec.site.is_some()) {
-            Ok(())
-        } else {
-            Err(end.refuse("its CRDs have no `spec.links`; upgrade getvpn there"))
-        }
     }
 
     /// Lets the link leave the step at which it waits.
@@ -224,6 +110,11 @@ fn print_groups(pair: &[Declaration; 2], output: OutputFormat) -> Result<(), Com
         set_link(&mut group, &link.name, Some((site, link)));
         export_for_git(Kind::GetVpnGroup, &json!(group))
     });
+    if pair[0].link.encryption != LinkEncryption::Required {
+        runtime::print_error!(
+            "note: once the link is established, repeat this command and commit its output again. It then has `encryption: Required`, without which a rebuilt cluster sends plaintext"
+        );
+    }
     if output.is_structured() && output != OutputFormat::Yaml {
         try_print!("{}", render_structured(output, &manifests));
         return Ok(());
@@ -313,24 +204,4 @@ async fn stop(
         message += "The link was withdrawn, and no traffic has changed.";
     }
     Ok(CommandError::Stopped(message))
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn site_names_derive_from_the_contexts_of_common_tools() {
-        for (context, name) in [
-            ("west", Some("west")),
-            ("kind-West", Some("kind-west")),
-            ("arn:aws:eks:eu-west-1:123456789012:cluster/west", Some("west")),
-            ("gke_shop_europe-west1_west", Some("west")),
-            ("admin@west.eu-west-1.eksctl.io", Some("west")),
-            ("1st", None),
-            ("a-name-of-21-letters0", None),
-        ] {
-            assert_eq!(derive_site_name(context).ok().as_deref(), name, "{context}");
-        }
-    }
 }

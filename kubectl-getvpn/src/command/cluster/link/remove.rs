@@ -4,10 +4,10 @@ use std::process::ExitCode;
 
 use crds::v1alpha1::GetVpnGroup;
 use kube::ResourceExt;
-use operator_core::link::{self, ABANDON_ANNOTATION, ABANDON_GENERATION_ANNOTATION};
+use operator_core::link::{ABANDON_ANNOTATION, ABANDON_GENERATION_ANNOTATION, identity};
+use operator_core::objects::list_utils::join;
 use runtime::clock;
 
-use super::add::derive_site_name;
 use super::{End, describe_ends, find_status, remove_annotations, set_link};
 use crate::cli::{ClusterArguments, ClusterPair};
 use crate::cluster::error::ClusterError;
@@ -20,6 +20,8 @@ pub(super) async fn run(
     now: bool,
 ) -> Result<ExitCode, CommandError> {
     let deadline = clock::now() + pair.timeout;
+    // The operators of a rebuilt cluster and of its old peer cannot take steps together.
+    let now = now || !pair.rebuilt.is_empty();
     let open = async |context: &str| {
         let end = End::open(arguments, context, &pair.group).await;
         let end = end.map_err(ClusterError::into_refusal)?;
@@ -39,19 +41,24 @@ pub(super) async fn run(
             None
         }
     };
-    // An interrupted run can leave a cluster that has forgotten its name.
-    let name = |end: Option<&End>, context: &str| {
-        end.and_then(End::site_name).or_else(|| derive_site_name(context).ok())
-    };
-    let names = [name(second.as_ref(), &pair.second), name(Some(&first), &pair.first)];
-    let ends = [Some(&first), second.as_ref()].into_iter().zip(&names);
-    let ends = ends.filter_map(|(end, name)| end.zip(name.as_deref()));
-    let ends: Vec<_> = ends.filter(|(end, name)| end.has_link(name)).collect();
+    let mut ends = Vec::new();
+    match &second {
+        Some(second) => {
+            for (end, other) in [(&first, second), (second, &first)] {
+                ends.extend(end.find_link(other, pair)?.map(|name| (end, name)));
+            }
+        }
+        // Without the cluster, nothing shows which link a context means.
+        None if first.has_link(&pair.second) => ends.push((&first, pair.second.clone())),
+        None => {}
+    }
     if ends.is_empty() {
-        let problem = format!(
-            "it has no link to `{}`; `kubectl getvpn link status` lists its links",
-            pair.second
-        );
+        let names =
+            join(identity::list_entries(&first.group).map(|link| format!("`{}`", link.name)), ", ");
+        let mut problem = format!("it has no link to `{}`", pair.second);
+        if !names.is_empty() {
+            problem += &format!("; its links have the site names {names}");
+        }
         return Err(first.refuse(problem));
     }
     for (end, name) in &ends {
@@ -84,16 +91,29 @@ pub(super) async fn run(
 }
 
 impl End {
-    fn site_name(&self) -> Option<String> {
-        let leaving = link::list(&self.group).first().map(|link| &link.site);
-        Some(self.group.spec.site.as_ref().or(leaving)?.name.clone())
+    /// Returns the name of this cluster's link to `other`.
+    fn find_link(&self, other: &Self, pair: &ClusterPair) -> Result<Option<String>, CommandError> {
+        if let Some(link) = identity::find_by_ca(&self.group, &other.ca_bundle) {
+            return Ok(Some(link.name.clone()));
+        }
+        let name = other.known_name(self).map(str::to_owned).or(other.hints.derive().ok());
+        let Some(name) = name.filter(|name| self.has_link(name)) else {
+            return Ok(None);
+        };
+        let namesake = identity::find_namesake(&self.group, &name, &other.ca_bundle);
+        if namesake.is_some() && !other.is_rebuilt(pair, &name) {
+            return Err(self.refuse(format!(
+                "its link `{name}` leads to another cluster than {context}; if that one was rebuilt as {context}, add --rebuilt '{context}'",
+                context = other.context
+            )));
+        }
+        Ok(Some(name))
     }
 
     /// The annotation that an interrupted run has left counts, so that this one removes it.
     fn has_link(&self, name: &str) -> bool {
         let abandoned = self.group.annotations().get(ABANDON_ANNOTATION);
-        let known = link::list(&self.group).iter().map(|link| &link.link);
-        self.group.spec.links.iter().chain(known).any(|link| link.name == name)
+        identity::list_entries(&self.group).any(|link| link.name == name)
             || abandoned.is_some_and(|site| site == name)
     }
 }
