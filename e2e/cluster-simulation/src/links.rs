@@ -1,261 +1,79 @@
 //! Three linked sites whose operators see each other late, or not at all.
 //!
-//! The index, the feeds and the planning of links are the production code. Members only take steps
-//! and report them.
+//! The index, the feeds, the poller and the planning of links are the production code. Members only
+//! apply their feed, and report their steps and the peers that do not respond.
 
-use std::collections::{BTreeSet, VecDeque};
-use std::sync::Arc;
+mod checks;
+mod site;
+
 use std::time::Duration;
 
-use crds::feed::{JoinRequest, LinkReport, Request, TrafficReport};
-use crds::v1alpha1::MigrationStep::{self, Bidirectional, InboundOnly};
-use crds::v1alpha1::{self, Cidr, GetVpnGroup, Link, LinkStatus};
-use operator_core::cluster::feeds::{Feeds, Output};
-use operator_core::cluster::links::{LinkCertificates, advance, build_site_state};
-use operator_core::cluster::{Index, Object, ObjectKind, Options};
-use operator_core::feed::Subscriber;
-use operator_core::link::site_state::{Contact, SiteState};
-use operator_core::link::{self, REASON_ESTABLISHED};
-use operator_core::objects::labels;
-use operator_core::resources::group_sharing::GroupKey;
-use serde_json::json;
+use crds::v1alpha1::{Link, LinkEncryption};
+use operator_core::link::poller::{Poller, Reply};
+use operator_core::link::site_state::{Failure, SiteResponse};
+use operator_core::link::{self, REASON_ESTABLISHED, identity};
 
-use crate::manifests::{self, GROUP, SYSTEM, parse};
 use crate::{Context, Coverage, Invariant, Violation};
+use checks::Watch;
+use site::{MEMBERS, NAMES, Site, first_network, new_ca, second_network};
 
-const NAMES: [&str; 3] = ["east", "north", "west"];
 const PAIRS: [(usize, usize); 3] = [(0, 1), (0, 2), (1, 2)];
-const MEMBERS: usize = 2;
-const FAULTS_END: u64 = 600;
-const RECOVERY_LIMIT: u64 = 240;
-/// Seconds after which an operator reports a cut. A follower's state is never older than this.
-const CONTACT_TIMEOUT: usize = 10;
-const GROUP_KEY: GroupKey<'static> = GroupKey { namespace: SYSTEM, name: GROUP };
+const FAULTS_END: u64 = 1200;
+const RECOVERY_LIMIT: u64 = 480;
+const OPERATOR_ADDRESS: ([u8; 4], u16) = ([192, 0, 2, 1], 10252);
 
+/// The network between two sites.
 #[derive(Default)]
-struct Member {
-    /// The step in its kernel, for each other site.
-    steps: [Option<MigrationStep>; 3],
-    stalled_until: u64,
-    is_connected: bool,
-    /// Until it is upgraded, it knows no links.
-    old_until: u64,
-}
-
-struct Site {
-    number: usize,
-    index: Index,
-    feeds: Feeds,
-    group: GetVpnGroup,
-    members: [Member; MEMBERS],
-    /// For each other site, what the operator would have responded in each of the last seconds.
-    history: [VecDeque<Option<Arc<SiteState>>>; 3],
-    contacts: [Option<Contact>; 3],
-    /// Seconds since each other site's last response.
-    silence: [usize; 3],
-    down_until: u64,
-}
-
-fn networks(site: usize) -> Vec<Cidr> {
-    vec![Cidr(format!("10.{site}.0.0/16"))]
-}
-
-impl Site {
-    fn new(number: usize, cx: &Context) -> Self {
-        let mut index = Index::new(Options { namespace: SYSTEM.to_owned(), ..Options::default() });
-        let created = cx.clock().time();
-        let [Object::Group(mut group), association, _] = manifests::group(5, true) else {
-            unreachable!("the group comes first");
-        };
-        group.spec.site = Some(v1alpha1::Site::new(NAMES[number], networks(number)));
-        let mut objects = vec![
-            association,
-            manifests::namespace(SYSTEM, None),
-            manifests::node(0, true, &created),
-            manifests::group_member(SYSTEM, 1, Some("Node"), &created),
-        ];
-        let placement = r#"{"interfaces":["eth0"],"failureMode":"FailClosed","log":"info"}"#;
-        for id in 0..MEMBERS {
-            let mut pod = manifests::pod(SYSTEM, id as u64, 0, &created);
-            pod["metadata"]["annotations"] = json!({ crds::node_member::ANNOTATION: placement });
-            pod["status"] = json!({ "phase": "Running", "podIP": format!("10.{number}.0.{id}") });
-            objects.push(Object::Pod(parse(pod)));
-        }
-        for other in &NAMES[number + 1..] {
-            let name = link::name_group(NAMES[number], other);
-            let mut metadata = json!({ "namespace": SYSTEM, "name": name, "uid": name });
-            let spec = json!({ "groupID": 9, "keyServers": {} });
-            objects.push(Object::Group(parse(json!({ "metadata": metadata, "spec": spec }))));
-            metadata["labels"] = json!(labels::for_key_server_pods(&name));
-            metadata["labels"][labels::ROLE_LABEL] = json!(labels::ROLE_KEY_SERVER);
-            let status =
-                json!({ "phase": "Running", "podIP": format!("10.{number}.1.{}", other.len()) });
-            let pod =
-                json!({ "metadata": metadata, "spec": { "containers": [] }, "status": status });
-            objects.push(Object::Pod(parse(pod)));
-        }
-        for kind in ObjectKind::ALL {
-            index.finish_list(kind, None, &BTreeSet::new(), cx.now);
-        }
-        for object in objects {
-            index.apply(object, cx.now);
-        }
-        Self {
-            number,
-            index,
-            feeds: Feeds::new(cx.clock()),
-            group: *group,
-            members: Default::default(),
-            history: Default::default(),
-            contacts: Default::default(),
-            silence: [0; 3],
-            down_until: 0,
-        }
-    }
-
-    /// A new leader has only the resources.
-    fn elect(&mut self, cx: &Context) {
-        self.feeds = Feeds::new(cx.clock());
-        (self.contacts, self.silence) = Default::default();
-        for member in &mut self.members {
-            member.is_connected = false;
-        }
-    }
-
-    fn subscribe(&mut self, id: u64, cx: &Context) {
-        let subscriber = Subscriber::Sidecar { uid: id.to_string(), namespace: SYSTEM.to_owned() };
-        self.feeds.subscribe(id, GROUP_KEY.to_string(), subscriber, false, cx.now);
-        self.feeds.handle_request(id, Request::Join(JoinRequest::default()), cx.now);
-    }
-
-    fn link(&self, other: usize) -> Option<&LinkStatus> {
-        link::list(&self.group).iter().find(|link| link.link.name == NAMES[other])
-    }
-
-    fn step(&self, other: usize) -> Option<MigrationStep> {
-        self.link(other)?.progress.step
-    }
-
-    fn declares(&self, other: usize) -> bool {
-        self.group.spec.links.iter().any(|link| link.name == NAMES[other])
-    }
-
-    fn declare(&mut self, other: usize, is_declared: bool) {
-        let links = &mut self.group.spec.links;
-        links.retain(|link| link.name != NAMES[other]);
-        let addresses = vec!["192.0.2.1:10252".to_owned()];
-        links
-            .extend(is_declared.then(|| Link::new(NAMES[other], networks(other), addresses, "CA")));
-    }
-
-    fn run_members(&mut self, cx: &mut Context) {
-        let is_running = |member: &Member| member.stalled_until <= cx.elapsed().as_secs();
-        let running = self.members.each_ref().map(is_running);
-        for output in self.feeds.poll(&self.index, cx.clock()) {
-            match output {
-                Output::Send(id, _) if running[id as usize] => {
-                    self.feeds.handle_request(id, Request::Ack, cx.now);
-                }
-                Output::Close(id) => {
-                    self.feeds.unsubscribe(id);
-                    self.members[id as usize].is_connected = false;
-                }
-                _ => {}
-            }
-        }
-        let steps = [0, 1, 2].map(|other| self.step(other));
-        for id in (0..MEMBERS).filter(|id| running[*id]) {
-            if !std::mem::replace(&mut self.members[id].is_connected, true) {
-                self.subscribe(id as u64, cx);
-            }
-            let is_old = self.members[id].old_until > cx.elapsed().as_secs();
-            if !is_old && cx.chance(0.5) {
-                self.members[id].steps = steps;
-            }
-            let links = NAMES.iter().zip(self.members[id].steps).filter_map(|(name, step)| {
-                Some(((*name).to_owned(), LinkReport::new(step?, true)))
-            });
-            let report = TrafficReport {
-                links: (!is_old).then(|| links.collect()),
-                ..TrafficReport::default()
-            };
-            self.feeds.handle_request(id as u64, Request::Report(report), cx.now);
-        }
-    }
-
-    fn reconcile(&mut self, cx: &Context) {
-        let own = NAMES[self.number];
-        let mut certificates = LinkCertificates::default();
-        certificates.sites.push((own.to_owned(), own.to_owned()));
-        for (other, contact) in NAMES.iter().zip(&self.contacts) {
-            let name = link::name_group(own, other);
-            self.index.set_contact(&name, contact.clone());
-            certificates.key_servers.push((name, own.to_owned()));
-        }
-        self.index.apply(Object::Group(Box::new(self.group.clone())), cx.now);
-        let (view, topic) = (self.index.view(cx.clock()), self.feeds.topic(GROUP_KEY));
-        let links = advance(&view, topic, &self.group, &certificates);
-        self.group.status.get_or_insert_default().links = links;
-        for other in 0..NAMES.len() {
-            let state = self.link(other).map(|link| build_site_state(&view, &self.group, link));
-            self.history[other].push_front(state.map(Arc::new));
-            self.history[other].truncate(CONTACT_TIMEOUT / 2);
-        }
-    }
-
-    /// `response` is `None` if the other operator cannot be reached.
-    fn receive(&mut self, other: usize, response: Option<Option<Arc<SiteState>>>) {
-        self.silence[other] += 1;
-        match response {
-            _ if self.link(other).is_none() => {
-                (self.contacts[other], self.silence[other]) = (None, 0)
-            }
-            Some(state) => {
-                self.silence[other] = 0;
-                self.contacts[other] =
-                    Some(Contact { state, is_routed: Some(true), ..Contact::default() });
-            }
-            None if self.silence[other] > CONTACT_TIMEOUT => {
-                self.contacts[other].get_or_insert_default().failure = Some("cut".to_owned());
-            }
-            None => {}
-        }
-    }
+struct Path {
+    /// Until then, the operators cannot reach each other.
+    cut_until: u64,
+    /// Until then, encrypted packets do not pass.
+    blocked_until: u64,
+    /// Whether both sites have declared the link ever since it was established.
+    is_locked: bool,
+    /// Whether one site has been rebuilt since the link was last established or gone.
+    is_rebuilt: bool,
 }
 
 struct World {
     cx: Context,
     sites: [Site; 3],
-    cut_until: [u64; 3],
-    /// Whether both sites have declared the link ever since it was established.
-    is_locked: [bool; 3],
+    paths: [Path; 3],
+    /// By the numbers of both sites.
+    watches: [[Watch; 3]; 3],
+    /// Whether members call each other's addresses, and not only the Service that every site serves.
+    has_direct_calls: bool,
 }
 
 /// Runs one seed. With `is_traced`, prints its events.
 pub fn run_links(seed: u64, is_traced: bool) -> Result<Coverage, Violation> {
-    let cx = Context::new(seed, is_traced);
+    let mut cx = Context::new(seed, is_traced);
     let mut world = World {
-        sites: [0, 1, 2].map(|number| Site::new(number, &cx)),
+        sites: [0, 1, 2].map(|number| Site::new(number, None, &mut cx)),
         cx,
-        cut_until: [0; 3],
-        is_locked: [false; 3],
+        paths: Default::default(),
+        watches: Default::default(),
+        has_direct_calls: seed.is_multiple_of(2),
     };
-    world.sites[0].members[0].old_until = world.cx.rng.u64(..FAULTS_END / 2);
+    world.sites[0].members[0].old_until = world.cx.rng.u64(..300);
     for _ in 0..FAULTS_END {
         world.inject();
         world.tick()?;
     }
     for (one, other) in PAIRS {
-        let is_declared = world.sites[one].declares(other);
-        world.sites[other].declare(one, is_declared);
+        if world.sites[one].entry(other).is_some() || world.sites[other].entry(one).is_some() {
+            world.add_link(one, other, true);
+        }
+    }
+    for number in 0..NAMES.len() {
+        world.widen(number);
     }
     for _ in 0..RECOVERY_LIMIT {
         world.tick()?;
     }
     for (one, other) in PAIRS.into_iter().flat_map(|(a, b)| [(a, b), (b, a)]) {
-        let site = &world.sites[one];
         let link = world.sites[one].link(other);
-        let expected = site.declares(other).then_some(REASON_ESTABLISHED);
+        let expected = world.sites[one].entry(other).map(|_| REASON_ESTABLISHED);
         if link.map(|link| link.reason.as_str()) != expected {
             world.cx.fail(Invariant::Converges, format!("{link:?}"));
         }
@@ -263,121 +81,216 @@ pub fn run_links(seed: u64, is_traced: bool) -> Result<Coverage, Violation> {
     world.cx.violation.map_or(Ok(world.cx.coverage), Err)
 }
 
+fn pair_of(one: usize, other: usize) -> usize {
+    one + other - 1
+}
+
 impl World {
     fn inject(&mut self) {
         let cx = &mut self.cx;
+        let now = cx.elapsed().as_secs();
         let pair = cx.rng.usize(..3);
-        let until = cx.elapsed().as_secs() + cx.rng.u64(1..60);
+        let until = now + cx.rng.u64(1..60);
         let (one, other) = match PAIRS[pair] {
             (first, second) if cx.rng.bool() => (second, first),
             ordered => ordered,
         };
         let site = &mut self.sites[one];
+        let path = &mut self.paths[pair];
         let detail = format!("{} {}", NAMES[one], NAMES[other]);
-        match cx.rng.u32(..200) {
-            0..8 => {
+        match cx.rng.u32(..1000) {
+            0..20 => self.add_link(one, other, false),
+            20..30 => {
                 cx.record("a site declares a link", detail);
-                site.declare(other, true);
+                if site.entry(other).is_none() {
+                    let entry = self.describe(other);
+                    self.sites[one].set_entry(other, Some(entry));
+                }
             }
-            8 => {
+            30 | 31 => {
                 cx.record("one site removes a link", detail);
-                site.declare(other, false);
+                site.set_entry(other, None);
             }
-            9 | 10 => {
+            32..35 => {
                 cx.record("both sites remove a link", detail);
-                site.declare(other, false);
-                self.sites[other].declare(one, false);
+                site.set_entry(other, None);
+                self.sites[other].set_entry(one, None);
             }
-            11..14 => {
+            35..42 => {
                 cx.record("a link is cut", detail);
-                self.cut_until[pair] = until;
+                path.cut_until = until;
             }
-            14 | 15 => {
+            42..47 => {
                 cx.record("an operator stops", NAMES[one]);
                 site.down_until = site.down_until.max(until);
             }
-            16 | 17 => {
+            47..49 => {
+                cx.record("an operator restarts while it is cut off", detail);
+                site.down_until = site.down_until.max(now + 15);
+                path.cut_until = until + 90;
+            }
+            49..55 => {
                 cx.record("a member stalls", NAMES[one]);
                 site.members[cx.rng.usize(..MEMBERS)].stalled_until = until;
             }
+            55 | 56 => {
+                cx.record("the data port is blocked", detail);
+                path.blocked_until = now + cx.rng.u64(30..360);
+            }
+            57..60 => site.grow(cx),
+            60..63 => self.widen(one),
+            63 => self.rebuild(one),
+            64..72 => self.add_link(one, other, true),
+            72..76 => self.add_namesake(one, other),
             _ => {}
         }
+    }
+
+    /// Returns the entry that leads to a site.
+    fn describe(&self, number: usize) -> Link {
+        let site = &self.sites[number];
+        let networks = site.group.spec.site.iter().flat_map(|site| site.networks.clone());
+        let address = std::net::SocketAddr::from(OPERATOR_ADDRESS).to_string();
+        Link::new(NAMES[number], networks.collect(), vec![address], &site.ca)
+    }
+
+    /// Acts like `link add`.
+    fn add_link(&mut self, one: usize, other: usize, confirms_rebuild: bool) {
+        let ends = [(one, other), (other, one)];
+        let has_namesake = ends.iter().any(|&(own, peer)| {
+            identity::find_namesake(&self.sites[own].group, NAMES[peer], &self.sites[peer].ca)
+                .is_some()
+        });
+        let detail = format!("{} {}", NAMES[one], NAMES[other]);
+        match (has_namesake, confirms_rebuild) {
+            (true, false) => return self.cx.record("link add refuses a rebuilt site", detail),
+            (true, true) => self.cx.record("link add repairs a rebuilt site", detail),
+            (false, _) => self.cx.record("link add runs", detail),
+        }
+        let is_required = ends.iter().any(|&(own, peer)| {
+            self.sites[own]
+                .entry(peer)
+                .is_some_and(|link| link.encryption == LinkEncryption::Required)
+        }) || ends.iter().all(|&(own, peer)| {
+            self.sites[own].link(peer).is_some_and(|link| link::is_complete(&link.progress))
+        });
+        for (own, peer) in ends {
+            let mut entry = self.describe(peer);
+            if is_required {
+                entry.encryption = LinkEncryption::Required;
+            }
+            self.sites[own].set_entry(peer, Some(entry));
+        }
+    }
+
+    /// Acts like `link add` with a fourth cluster that has the name of `other`.
+    fn add_namesake(&mut self, one: usize, other: usize) {
+        let ca = new_ca(&mut self.cx);
+        let site = &mut self.sites[one];
+        if identity::find_namesake(&site.group, NAMES[other], &ca).is_some() {
+            self.cx.record("link add refuses a cluster with an equal name", NAMES[one]);
+        } else if let Some(mut entry) = site.entry(other).cloned() {
+            (entry.networks, entry.ca_bundle) = (vec![first_network(9)], ca);
+            site.set_entry(other, Some(entry));
+        }
+    }
+
+    /// Acts like `link add --pod-networks` for each of the site's links.
+    fn widen(&mut self, number: usize) {
+        if !self.sites[number].has_grown {
+            return;
+        }
+        self.cx.record("a site's networks are widened", NAMES[number]);
+        let networks = vec![first_network(number), second_network(number)];
+        for site in &mut self.sites {
+            let spec = &mut site.group.spec;
+            let own = spec.site.iter_mut().map(|site| (&site.name, &mut site.networks));
+            let links = spec.links.iter_mut().map(|link| (&link.name, &mut link.networks));
+            for (_, declared) in own.chain(links).filter(|(name, _)| *name == NAMES[number]) {
+                declared.clone_from(&networks);
+            }
+        }
+    }
+
+    fn rebuild(&mut self, number: usize) {
+        self.cx.record("a cluster is rebuilt from Git", NAMES[number]);
+        self.sites[number] = Site::new(number, Some(&self.sites[number].group), &mut self.cx);
+        for other in (0..NAMES.len()).filter(|other| *other != number) {
+            let path = &mut self.paths[pair_of(number, other)];
+            (path.is_locked, path.is_rebuilt) = (false, true);
+            self.watches[number][other] = Watch::default();
+        }
+    }
+
+    /// Returns whether the members of `one` are admitted by the link's key servers, and trust them.
+    fn has_keys(&self, one: usize, other: usize) -> bool {
+        let own = &self.sites[one];
+        let host = &self.sites[one.min(other)];
+        let servers = own.link(other).and_then(|link| link.key_servers.as_ref());
+        let guests = host.link(one).and_then(|link| link.remote_members.as_ref());
+        servers.is_some_and(|servers| servers.ca_bundle == host.ca)
+            && (one < other || guests.is_some_and(|members| members.ca_bundle == own.ca))
     }
 
     fn tick(&mut self) -> Result<(), Violation> {
         self.cx.now += Duration::from_secs(1);
         let now = self.cx.elapsed().as_secs();
-        let cx = &mut self.cx;
-        for site in self.sites.iter_mut().filter(|site| site.down_until <= now) {
+        for number in 0..NAMES.len() {
+            let has_keys = [0, 1, 2].map(|other| self.has_keys(number, other));
+            let (site, cx) = (&mut self.sites[number], &mut self.cx);
+            if site.down_until > now {
+                continue;
+            }
             if site.down_until == now {
                 site.elect(cx);
             }
-            let before = [0, 1, 2].map(|other| site.step(other));
-            site.run_members(cx);
+            let describe = |site: &Site, other| {
+                site.link(other).map(|link| (link.progress.step, link.reason.clone()))
+            };
+            let before = [0, 1, 2].map(|other| describe(site, other));
+            site.run_members(has_keys, cx);
             site.reconcile(cx);
-            for other in (0..3).filter(|other| site.step(*other) != before[*other]) {
-                let from = NAMES[site.number];
-                let to = NAMES[other];
-                cx.trace(format_args!("{from} to {to}: {:?}", site.step(other)));
+            for other in (0..3).filter(|other| describe(site, *other) != before[*other]) {
+                let state = describe(site, other);
+                cx.trace(format_args!("{} to {}: {state:?}", NAMES[number], NAMES[other]));
             }
         }
-        for (pair, (first, second)) in PAIRS.into_iter().enumerate() {
-            for (one, other) in [(first, second), (second, first)] {
-                let is_up = self.cut_until[pair] <= now && self.sites[other].down_until <= now;
-                let history = &self.sites[other].history[one];
-                let state = history.get(self.cx.rng.usize(..=history.len()));
-                let response = state.filter(|_| is_up).cloned();
-                self.sites[one].receive(other, response);
-                self.check(pair, one, other);
+        for (one, other) in PAIRS.into_iter().flat_map(|(a, b)| [(a, b), (b, a)]) {
+            if self.sites[one].down_until <= now {
+                self.poll(one, other);
             }
         }
+        self.check();
         self.cx.violation.take().map_or(Ok(()), Err)
     }
 
-    fn check(&mut self, pair: usize, one: usize, other: usize) {
-        let site = &self.sites[one];
-        let peer = &self.sites[other];
-        let describe = |detail: String| format!("{} and {}: {detail}", NAMES[one], NAMES[other]);
-        for (sender, receiver) in site
-            .members
-            .iter()
-            .flat_map(|sender| peer.members.iter().map(move |receiver| (sender, receiver)))
-        {
-            let steps = (sender.steps[other], receiver.steps[one]);
-            let is_lost = if steps.0 > Some(InboundOnly) {
-                steps.1.is_none()
-            } else {
-                steps.1 == Some(Bidirectional)
-            };
-            if is_lost {
-                self.cx.fail(Invariant::LinksLoseNothing, describe(format!("{steps:?}")));
-            }
-        }
-        let is_established = |site: &Site, other| {
-            site.declares(other)
-                && site.link(other).is_some_and(|link| link.reason == REASON_ESTABLISHED)
+    fn poll(&mut self, one: usize, other: usize) {
+        let result = self.respond(one, other);
+        let site = &mut self.sites[one];
+        let Some(link) = site.link(other).cloned() else {
+            return site.stop_polling(other);
         };
-        let is_locked = &mut self.is_locked[pair];
-        if !*is_locked && is_established(site, other) && is_established(peer, one) {
-            self.cx.record("a link is established", describe(String::new()));
-            *is_locked = true;
+        let poller = site.pollers[other].get_or_insert_with(|| Poller::new(self.cx.now));
+        poller.next_poll(&link);
+        if let Some(contact) = poller.handle_result(&link, result, |_| false, self.cx.now) {
+            site.index.set_contact(&link::group_name(&link), Some(contact.clone()));
         }
-        *is_locked &= site.declares(other) || peer.declares(one);
-        if *is_locked && site.step(other) != Some(Bidirectional) {
-            let detail = describe(format!("{:?}", site.step(other)));
-            self.cx.fail(Invariant::OnlyTheUserTurnsEncryptionOff, detail);
+    }
+
+    fn respond(&mut self, one: usize, other: usize) -> Result<Reply, Failure> {
+        let now = self.cx.elapsed().as_secs();
+        let (caller, server) = (&self.sites[one], &self.sites[other]);
+        let history = &server.history[one];
+        let is_up = self.paths[pair_of(one, other)].cut_until <= now && server.down_until <= now;
+        let body = history.get(self.cx.rng.usize(..=history.len())).filter(|_| is_up);
+        let body = body.ok_or_else(|| Failure::Other("cut".to_owned()))?;
+        if !caller.trusts(server) {
+            return Err(Failure::UnknownPeer(OPERATOR_ADDRESS.into()));
         }
-        let is_old = |member: &Member| member.old_until > self.cx.elapsed().as_secs();
-        if site.members.iter().any(is_old) && site.step(other).is_some() {
-            let detail = describe("the link has started with an old member".to_owned());
-            self.cx.fail(Invariant::LinksLoseNothing, detail);
+        if server.link(one).is_some() && !server.trusts(caller) {
+            return Err(Failure::UnknownToPeer);
         }
-        let third = 3 - one - other;
-        let shared = site.history[other].front().map(|state| json!(state.as_deref()).to_string());
-        if let Some(shared) = shared
-            && (shared.contains(NAMES[third]) || shared.contains(&format!("\"10.{third}.")))
-        {
-            self.cx.fail(Invariant::SitesShareOnlyTheirOwn, describe(shared));
-        }
+        let response = SiteResponse::parse(body).expect("a valid response");
+        Ok(Reply { is_from_pod: true, response: Some(response) })
     }
 }

@@ -125,9 +125,20 @@ fn policies_admit_exactly_their_peers_with_old_and_new_members() {
 }
 
 #[test]
-fn three_sites_link_and_unlink_without_loss_while_links_are_cut() {
-    let total = run_seeds(run_links, 8);
-    for event in ["a link is established", "a link is cut", "both sites remove a link"] {
+fn links_of_three_sites_lose_nothing_and_are_green_only_while_they_work() {
+    let total = run_seeds(run_links, 3);
+    for event in [
+        "a link is established",
+        "a link is cut",
+        "both sites remove a link",
+        "a member starts in a new network",
+        "link add refuses a cluster with an equal name",
+        "link add repairs a rebuilt site",
+        "packets of a rebuilt cluster over a required link",
+        "seconds of a link whose traffic has failed or leaked for two minutes",
+        "seconds of a shared Service while the operators are apart",
+        "the data port is blocked",
+    ] {
         assert!(total.contains_key(event), "no seed in which {event}");
     }
 }
