@@ -27,6 +27,7 @@ mod soak;
 mod stage;
 mod tests;
 mod tools;
+mod two_clusters;
 mod upgrade;
 mod windows;
 mod workspace;

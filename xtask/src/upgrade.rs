@@ -13,7 +13,7 @@ use crate::cluster::{self, TempCluster};
 use crate::earlier_release::Release;
 use crate::nextest::{Nextest, Stage};
 use crate::stage::TestRun;
-use crate::{images, interrupt, release, workspace};
+use crate::{images, interrupt, release, two_clusters, workspace};
 
 /// Options of `cargo xtask test-upgrade`.
 #[derive(Default, clap::Args)]
@@ -72,6 +72,9 @@ fn test(
     for release in releases {
         if release.build(run)? {
             release.test_upgrade(run, nextest, &new_artifacts, arguments.record)?;
+            if release.is_latest()? {
+                release.test_linked_upgrade(run, nextest)?;
+            }
         }
     }
     releases.iter().for_each(Release::remove_build_files);
@@ -93,7 +96,7 @@ impl Release {
                 &format!("create a cluster for {commit}"),
                 &temp_cluster.xtask(&["up"]),
             )? && run
-                .check_fn(&format!("install {commit}"), || self.install(temp_cluster.paths())))
+                .check_fn(&format!("install {commit}"), || self.install(temp_cluster.paths(), "")))
             {
                 return Ok(());
             }
@@ -110,9 +113,10 @@ impl Release {
                 .env("NEXTEST_SUCCESS_OUTPUT", "final");
             nextest.run(&format!("upgrade from {commit}"), &temp_cluster.configure_stage(stage))?;
 
-            let is_latest = Release::all()?.last().is_some_and(|last| last.commit == *commit);
             let load_images = "load the images of the new version";
-            if !(is_latest && run.check_command(load_images, &temp_cluster.xtask(&["install"]))?) {
+            if !(self.is_latest()?
+                && run.check_command(load_images, &temp_cluster.xtask(&["install"]))?)
+            {
                 return Ok(());
             }
             let stage = Stage::new("binary_id(e2e::cluster) & test(/^whole_cluster::/)")
@@ -123,9 +127,27 @@ impl Release {
         })
     }
 
+    fn is_latest(&self) -> Result<bool> {
+        Ok(Release::all()?.last().is_some_and(|last| last.commit == self.commit))
+    }
+
+    fn test_linked_upgrade(&self, run: &TestRun, nextest: &Nextest<'_>) -> Result<()> {
+        let install = |cluster: &TempCluster| {
+            let name = format!("install {} on {}", self.commit, cluster.paths().name());
+            Ok(run.check_fn(&name, || {
+                images::load_all(cluster.paths())?;
+                self.install(cluster.paths(), ",external.service.type=NodePort")
+            }))
+        };
+        let stage = Stage::new("binary_id(e2e::cluster) & test(/^linked_upgrade::/)")
+            .env("GETVPN_RELEASE_PLUGIN", self.bin_dir().join("kubectl-getvpn"));
+        let name = format!("upgrade a link from {}", self.commit);
+        two_clusters::test(run, nextest, install, [(name.as_str(), stage)])
+    }
+
     /// Installs the release as a user would, from its own chart with images tagged with the chart's
-    /// `appVersion`.
-    fn install(&self, paths: &ClusterPaths) -> Result<()> {
+    /// `appVersion`. `more_values` is empty, or starts with a comma.
+    fn install(&self, paths: &ClusterPaths, more_values: &str) -> Result<()> {
         let chart = self.source_dir().join("charts/getvpn");
         let chart_yaml = files::read_text(&chart.join("Chart.yaml"))?;
         let tag = chart_yaml.lines().find_map(|line| line.strip_prefix("appVersion: "));
@@ -134,7 +156,8 @@ impl Release {
         images::load_prebuilt(paths, &self.bin_dir(), tag)?;
         // The first release has neither node agents nor `imagesOnNodes`.
         let has_agents = files::read_text(&chart.join("values.yaml"))?.contains("\nnodeAgent:");
-        cluster::install_chart(paths, &chart, has_agents.then_some(e2e_cluster::CHART_VALUES))
+        let values = format!("{}{more_values}", e2e_cluster::CHART_VALUES);
+        cluster::install_chart(paths, &chart, has_agents.then_some(&values))
     }
 }
 

@@ -22,6 +22,7 @@ mod injection;
 mod isolation;
 mod key_servers;
 mod label_policy;
+mod linked_upgrade;
 mod links;
 mod load;
 mod manual;

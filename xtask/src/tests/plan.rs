@@ -139,8 +139,7 @@ pub(super) const BESIDE_NEWER_NFT: &str =
 const CEL_RULES: &str = "binary_id(crds::cel_rules)";
 /// Cluster tests that take minutes each. The last reads the audit log of all others.
 const LONG_SCENARIOS: &str = "test(/^(applications::quickstart|audit|company_ca|diagnosis|emergency_exit|gitops|hosts|key_servers|label_policy|node_failures|pair_keys|plugin_policies|routers|start_order|tenants|uninstallation|used_permissions)::alone::/)";
-const OWN_CLUSTER: &str =
-    "test(/^(announcements|commands|links|production|published|upgrade|vm|whole_cluster)::/)";
+const OWN_CLUSTER: &str = "test(/^(announcements|commands|linked_upgrade|links|production|published|upgrade|vm|whole_cluster)::/)";
 const ON_PRODUCTION: &str =
     "test(/^(announcements|injection|pod_life|production|quickstart|services)::/)";
 

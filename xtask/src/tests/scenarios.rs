@@ -8,7 +8,7 @@ use e2e_cluster::paths::ClusterPaths;
 use super::Runner;
 use crate::cluster::TempCluster;
 use crate::nextest::{Ignored, Stage};
-use crate::{debian, images, release};
+use crate::{debian, images, release, two_clusters};
 
 /// The tests of a host's rules, which must pass with the `nft` that the host has.
 const HOST_RULES: &str = "binary_id(gm-sidecar-member) & test(/^(requirements|kernel::tests::(.*::)?hosts)::/) \
@@ -35,36 +35,18 @@ impl Runner<'_> {
 
     /// Creates two clusters of one node each. The tests route between them.
     pub(super) fn run_on_two_clusters(&self, name: &str) -> Result<()> {
-        let start = |cluster: &TempCluster, up: &[&str], install: &[&str]| {
-            let name = cluster.paths().name();
-            let up = cluster.xtask(&[&["up", "--like=production", "--nodes=1"], up].concat());
-            let install = cluster.xtask(&[&["install", "--applications"], install].concat());
-            anyhow::Ok(
-                self.run.check_command(&format!("create {name}"), &up)?
-                    && self.run.check_command(&format!("install on {name}"), &install)?,
-            )
+        let mut options = vec!["install", "--applications"];
+        let install = |cluster: &TempCluster| {
+            let install = cluster.xtask(&options);
+            // The second cluster gets the images of the first.
+            options.push("--packed");
+            self.run.check_command(&format!("install on {}", cluster.paths().name()), &install)
         };
-        let west = TempCluster::new("getvpn-west")?;
-        let east = TempCluster::new("getvpn-east")?;
         let stages =
             [(name, "links"), ("every command, four ways", "commands")].map(|(name, module)| {
-                let stage = Stage::new(&format!("binary_id(e2e::cluster) & test(/^{module}::/)"))
-                    .env("GETVPN_OTHER_CLUSTER_DIR", &east.paths().state)
-                    .env("NEXTEST_SUCCESS_OUTPUT", "final");
-                (name, stage)
+                (name, Stage::new(&format!("binary_id(e2e::cluster) & test(/^{module}::/)")))
             });
-        let test = || {
-            let apart = ["--first-node=2", "--pod-network=10.245.0.0/16"];
-            let are_up = start(&west, &[], &[])? && start(&east, &apart, &["--packed"])?;
-            stages.into_iter().try_for_each(|(name, stage)| {
-                if are_up {
-                    self.nextest.run(name, &west.configure_stage(stage))
-                } else {
-                    self.nextest.skip(&stage, "the clusters did not start")
-                }
-            })
-        };
-        west.remove_after(self.run, || east.remove_after(self.run, test))
+        two_clusters::test(self.run, &self.nextest, install, stages)
     }
 
     /// Builds a release for a registry on the loopback address, and tests it on a cluster.

@@ -1,14 +1,14 @@
 //! Adds, uses and removes a link.
 
 mod failures;
+mod fleets;
+mod services;
 mod trust;
 
-use std::process::Command;
 use std::time::Instant;
 
 use anyhow::ensure;
 use e2e::cluster::{Cluster, OPERATOR_NAMESPACE, TOOLS_IMAGE, member_pod};
-use e2e::manual::{run_script, section};
 use e2e::traffic::CANARY;
 use e2e_cluster::APPLICATION_IMAGE;
 use serde_json::{Value, json};
@@ -19,8 +19,6 @@ use super::sites::{
 };
 use crate::load::Load;
 use crate::outages::fixture::{OnDrop, Pod, TIMEOUT};
-
-const PAGE: &str = include_str!("../../../../docs/how-to/link-clusters.md");
 
 #[test]
 #[ignore = "needs two clusters"]
@@ -46,6 +44,8 @@ fn link_add_names_what_it_would_break_and_cuts_it_only_on_request() {
     sites.expect("link add west west", 2, "the same cluster");
     let manifests = sites.run("link add west east --dry-run");
     assert!(manifests.contains("10.245.0.0/16") && !manifests.contains("PRIVATE KEY"));
+    assert!(manifests.contains("is a guess") && manifests.contains("commit its output again"));
+    assert!(!manifests.contains("  encryption: Required"));
     assert_unchanged();
     {
         let _masquerade = sites.both().map(|site| site.masquerade("e2e_nat", 100));
@@ -74,7 +74,9 @@ fn link_add_names_what_it_would_break_and_cuts_it_only_on_request() {
     for site in sites.both() {
         let annotations = &site.group()["metadata"]["annotations"];
         assert_eq!(annotations["getvpn.dev/cut-flows"], Value::Null);
+        assert_eq!(site.group()["spec"]["links"][0]["encryption"], "Required");
     }
+    sites.expect("link add west east --dry-run", 0, "  encryption: Required");
 }
 
 #[test]
@@ -160,17 +162,6 @@ fn postgres_standby_streams_through_the_commands_of_the_manual() {
         wait_for_rows();
         capture.finish().expect("a capture").canary_by_hosts.into_values().sum::<u64>()
     };
-    let run_section = |first, next| {
-        let kubectl = e2e_cluster::kubectl::kubectl_path(&west.cluster.paths).expect("kubectl");
-        let directory = kubectl.parent().expect("a directory").display();
-        let script = format!("PATH=$PATH:{directory}\n{}", section(PAGE, first, next, "sh"));
-        let mut bash = Command::new("bash");
-        bash.env("KUBECONFIG", sites.kubeconfig());
-        let started = Instant::now();
-        let output = run_script(&mut bash, &script).expect(first);
-        println!("{first}: {:?}", started.elapsed());
-        output
-    };
     let sidecar = east.pod(SIDECARS, "server");
     let connect_both_ways = |load: &mut Load, peer: &Pod| {
         for is_idle in [false, true] {
@@ -190,12 +181,13 @@ fn postgres_standby_streams_through_the_commands_of_the_manual() {
     assert!(count_rows_on_the_wire() > 0);
     let streams = [(&primary, &sidecar), (&standby, &primary)];
     let quiet = streams.map(|(from, to)| start_traffic(from, to, 7000));
-    run_section("Link them", "Share a Service");
+    sites.run_section("Link them", "Share a Service");
     let capture = sites.capture();
     for site in sites.both() {
         site.share_service("none");
     }
-    run_section("Share a Service", "Remove the link");
+    sites.run_section("Share a Service", "Reach one pod by name");
+    sites.run_section("Which key protects what", "Remove the link");
     wait_for_rows();
     until_linked.check("linked, with a sidecar");
     drop(until_linked);
@@ -211,7 +203,7 @@ fn postgres_standby_streams_through_the_commands_of_the_manual() {
     sites.expect("--context west unprotect namespace shop", 2, "east:shop/db");
     assert_encrypted(capture, [&primary, &standby]);
 
-    run_section("Remove the link", "");
+    sites.run_section("Remove the link", "");
     load.check("removed");
     assert_no_loss(quiet);
     assert!(count_rows_on_the_wire() > 0);

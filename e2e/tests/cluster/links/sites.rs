@@ -8,10 +8,11 @@ use std::mem::ManuallyDrop;
 use std::net::{Ipv4Addr, SocketAddr, TcpStream};
 use std::path::PathBuf;
 use std::process::Command;
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use anyhow::{Result, ensure};
 use e2e::cluster::{Cluster, ClusterCapture, Namespace, OPERATOR_NAMESPACE, member_pod};
+use e2e::manual::{run_script, section};
 use e2e::traffic::{Traffic, TrafficConfig};
 use e2e_cluster::addresses::Node;
 use e2e_cluster::paths::ClusterPaths;
@@ -23,6 +24,8 @@ use crate::command_line::Plugin;
 use crate::hosts::{expose_operator, run_on};
 use crate::load::PORT;
 use crate::outages::fixture::{OnDrop, Pod, TIMEOUT};
+
+const PAGE: &str = include_str!("../../../../docs/how-to/link-clusters.md");
 
 /// The namespaces with node agents, with sidecars, and without members.
 pub(crate) const SHOP: &str = "shop";
@@ -113,6 +116,16 @@ impl Site {
         SocketAddr::new(address.parse().expect("an address"), NAME_PORT)
     }
 
+    pub(crate) fn restart_operator(&self) {
+        self.kubectl(OPERATOR_NAMESPACE, "rollout restart deployment/getvpn-operator");
+        let restarted = self.cluster.wait_for_rollout(
+            OPERATOR_NAMESPACE,
+            "deployment/getvpn-operator",
+            TIMEOUT,
+        );
+        restarted.expect("a new operator");
+    }
+
     pub(crate) fn on_router(&self, script: &str) {
         run_on(&self.cluster, CONTROL_MACHINE, script).expect(script);
     }
@@ -143,16 +156,22 @@ pub(crate) struct Sites {
     pub(crate) west: Site,
     /// It runs the link's key servers, because its name sorts first.
     pub(crate) east: Site,
+    pub(crate) plugin: PathBuf,
     directory: tempfile::TempDir,
 }
 
 impl Sites {
     pub(crate) fn connect() -> Self {
+        Self::connect_with(Plugin::binary_path())
+    }
+
+    pub(crate) fn connect_with(plugin: PathBuf) -> Self {
         let other = std::env::var_os("GETVPN_OTHER_CLUSTER_DIR");
         let other = other.expect("`cargo xtask test --all --only links` starts two clusters");
         let sites = Self {
             west: Site::open("west", ClusterPaths::from_environment().expect("paths")),
             east: Site::open("east", ClusterPaths::with_state(other.into()).expect("paths")),
+            plugin,
             directory: tempfile::tempdir().expect("a directory"),
         };
         sites.write_kubeconfig();
@@ -214,7 +233,9 @@ impl Sites {
         if site.cluster.json(&["namespace", OUTSIDE]).is_ok() {
             return;
         }
-        expose_operator(&site.cluster);
+        if site.namespace(OPERATOR_NAMESPACE).json(&["service", "getvpn-external"]).is_err() {
+            expose_operator(&site.cluster);
+        }
         for (namespace, placement) in [(SIDECARS, "sidecar"), (SHOP, "node")] {
             std::mem::forget(Namespace::new(&site.cluster, namespace).expect("a namespace"));
             self.run(&format!(
@@ -235,7 +256,7 @@ impl Sites {
     }
 
     pub(crate) fn run_quietly(&self, command: &str) -> (i32, String) {
-        let mut plugin = Command::new(Plugin::binary_path());
+        let mut plugin = Command::new(&self.plugin);
         plugin.env("KUBECONFIG", self.kubeconfig());
         let output = plugin.args(command.split(' ')).output().expect("a plugin");
         let text = String::from_utf8([output.stdout, output.stderr].concat()).expect("text");
@@ -256,6 +277,19 @@ impl Sites {
     pub(crate) fn wait_for_output(&self, command: &str, text: &str) {
         let check = || Ok(self.try_run(command).1.contains(text).then_some(()));
         e2e::wait::wait_for(text, TIMEOUT, Duration::from_secs(3), check).expect(command);
+    }
+
+    /// Runs the commands of the guide between two headings.
+    pub(crate) fn run_section(&self, first: &str, next: &str) {
+        let kubectl =
+            e2e_cluster::kubectl::kubectl_path(&self.west.cluster.paths).expect("kubectl");
+        let directory = kubectl.parent().expect("a directory").display();
+        let script = format!("PATH=$PATH:{directory}\n{}", section(PAGE, first, next, "sh"));
+        let mut bash = Command::new("bash");
+        bash.env("KUBECONFIG", self.kubeconfig());
+        let started = Instant::now();
+        run_script(&mut bash, &script).expect(first);
+        println!("{first}: {:?}", started.elapsed());
     }
 
     pub(crate) fn link(&self) {
@@ -321,7 +355,11 @@ const NAME_PORT: u16 = 8081;
 
 /// Responds to each connection to the Service's port with `name`, until the test ends.
 pub(crate) fn serve_name(pod: &Pod, name: &'static str) {
-    let bind = || Ok(std::net::TcpListener::bind(("0.0.0.0", NAME_PORT)));
+    serve_name_at(pod, NAME_PORT, name);
+}
+
+pub(crate) fn serve_name_at(pod: &Pod, port: u16, name: &'static str) {
+    let bind = || Ok(std::net::TcpListener::bind(("0.0.0.0", port)));
     let listener = run_in(&pod.network.name, bind).expect("a network").expect("a port");
     std::thread::spawn(move || {
         for mut stream in listener.incoming().flatten() {

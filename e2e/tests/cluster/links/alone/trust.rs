@@ -5,7 +5,7 @@ use std::time::{Duration, Instant};
 
 use e2e::cluster::{Cluster, ClusterCapture, OPERATOR_NAMESPACE};
 use e2e_cluster::topology::CONTROL_MACHINE;
-use serde_json::json;
+use serde_json::{Value, json};
 
 use crate::links::sites::{
     FEED, OUTSIDE, SHOP, Sites, assert_encrypted, assert_no_loss, count_served_by, serve_name,
@@ -13,16 +13,17 @@ use crate::links::sites::{
 };
 use crate::outages::fixture::{OnDrop, TIMEOUT};
 
-/// An operator that responds to each poll with its first argument, until its input ends.
+/// An operator that responds to each poll with the file `state`, until its input ends.
 const TEST_PEER: &str = r#"
 import http.server, ssl, sys, threading
 class Handler(http.server.BaseHTTPRequestHandler):
     def do_POST(self):
         self.rfile.read(int(self.headers["Content-Length"]))
+        state = open("state", "rb").read()
         self.send_response(200)
-        self.send_header("Content-Length", str(len(sys.argv[1])))
+        self.send_header("Content-Length", str(len(state)))
         self.end_headers()
-        self.wfile.write(sys.argv[1].encode())
+        self.wfile.write(state)
 tls = ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER)
 tls.load_cert_chain("peer.crt", "peer.key")
 server = http.server.HTTPServer(("10.100.0.1", 10253), Handler)
@@ -100,7 +101,7 @@ fn rules_of_the_other_site_neither_stop_encryption_nor_reach_inside() {
 
 #[test]
 #[ignore = "needs two clusters"]
-fn names_and_endpoints_outside_the_other_site_are_refused() {
+fn foreign_names_and_endpoints_and_large_responses_are_refused() {
     let sites = Sites::connect();
     let Sites { west, east, .. } = &sites;
     sites.link();
@@ -136,8 +137,14 @@ fn names_and_endpoints_outside_the_other_site_are_refused() {
     });
     let mut peer = west.cluster.command_on_machine(CONTROL_MACHINE, "python3");
     peer.current_dir(&directory).stdin(Stdio::piped()).stderr(Stdio::null());
-    let response = json!({ "revision": "1", "state": state }).to_string();
-    let mut peer = peer.args(["-c", TEST_PEER, &response]).spawn().expect("python3");
+    let respond = |state: &Value| {
+        let [next, current] = ["next", "state"].map(|name| directory.path().join(name));
+        std::fs::write(&next, json!({ "revision": "1", "state": state }).to_string())
+            .expect("written");
+        std::fs::rename(next, current).expect("renamed");
+    };
+    respond(&state);
+    let mut peer = peer.args(["-c", TEST_PEER]).spawn().expect("python3");
     let cut = sites.drop_packets(FEED);
     let mut link = own["link"].clone();
     link["addresses"] = json!(["10.100.0.1:10253"]);
@@ -152,7 +159,20 @@ fn names_and_endpoints_outside_the_other_site_are_refused() {
     let is_shared = || Ok((count_served_by("east", &client, service, 20)? > 0).then_some(()));
     Cluster::wait_for("the peer's own endpoint", TIMEOUT, is_shared).expect("served");
     assert_eq!(count_served_by("foreign", &client, service, 200).expect("served"), 0);
+
+    // The operator has the chart's memory limit.
+    let restarts = "get pods -l app.kubernetes.io/component=operator -o jsonpath={..restartCount}";
+    let before = west.kubectl(OPERATOR_NAMESPACE, restarts);
+    for (count, message) in [
+        (5_400_000, "more than 8388608 bytes\""),
+        (130_000, "declares other `networks`"),
+        (2_700_000, "131072 values"),
+    ] {
+        respond(&json!({ "networks": vec![""; count] }));
+        west.wait_for_link(message);
+    }
+    assert_eq!(west.kubectl(OPERATOR_NAMESPACE, restarts), before);
     drop(cut);
     peer.wait().expect("its input has ended");
-    sites.link();
+    sites.run("link add west east --rebuilt east");
 }
