@@ -2378,6 +2378,12 @@ spec:
                       maxItems: 16
                       type: array
                       x-kubernetes-list-type: atomic
+                    pathFailure:
+                      description: |-
+                        `ProbesLost` or `LinkKeysMissing`, even if `reason` names another problem. Shared Services
+                        then use the other cluster's endpoints only as the last resort.
+                      maxLength: 64
+                      type: string
                     progress:
                       description: This cluster's progress, which the other cluster follows.
                       properties:

@@ -125,6 +125,11 @@ pub struct LinkStatus {
     #[schemars(length(max = 16), inner(length(max = 1024)))]
     #[x_kube(merge_strategy = ListMerge::Atomic)]
     pub warnings: Vec<String>,
+    /// `ProbesLost` or `LinkKeysMissing`, even if `reason` names another problem. Shared Services
+    /// then use the other cluster's endpoints only as the last resort.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    #[schemars(length(max = 64))]
+    pub path_failure: Option<String>,
     /// The pod networks of this cluster's nodes, and the addresses of its members, that
     /// `site.networks` lacks.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
@@ -297,7 +302,7 @@ constructors! {
     ) { blocked_flows, encryption }
     LinkStatus(site: Site, link: Link, since_time: Time) {
         reason, message, progress, local_members, remote_members, key_servers, renewed_ca_bundle,
-        warnings, missing_networks, services, inbound_flows,
+        warnings, path_failure, missing_networks, services, inbound_flows,
     }
     SharedService(name: impl Into<String>) {
         problem, local_endpoints, remote_endpoints, fallback_endpoints,

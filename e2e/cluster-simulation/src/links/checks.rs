@@ -117,6 +117,7 @@ impl World {
         let has_lost_probes =
             site.link(other).is_some_and(|link| link.reason == REASON_PROBES_LOST);
         let is_blocked = self.paths[pair_of(one, other)].blocked_until > now;
+        let is_locked = self.paths[pair_of(one, other)].is_locked;
         let is_running = site.members.iter().all(|member| member.stalled_until <= now);
         let watch = &mut self.watches[one][other];
         let count = |seconds: &mut u64, applies| {
@@ -127,6 +128,7 @@ impl World {
         // Only running members can keep probing.
         watch.has_noticed_block = is_blocked
             && is_running
+            && is_locked
             && site.step(other) == Some(Bidirectional)
             && (watch.has_noticed_block || has_lost_probes);
         let has_noticed_block = watch.has_noticed_block;

@@ -107,7 +107,7 @@ impl MemberFeed {
                 activity.is_heard |= is_heard(peer);
             }
         }
-        // The operator names these while a link has lost probes, and takes the traffic off it.
+        // The operator names these while a link has a problem, and may take the traffic off it.
         for peer in self.sample_linked_members() {
             if self.step_with(peer) >= Some(MigrationStep::Bidirectional) {
                 active.insert(peer, Activity { last_packet: now, is_heard: is_heard(peer) });

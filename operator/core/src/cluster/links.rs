@@ -27,7 +27,7 @@ use crate::link::{
 use crate::objects::conditions::ConditionUpdate;
 use crate::objects::labels;
 use crate::resources::group_sharing::GroupKey;
-use members::Members;
+use members::{Members, PATH_FAILURES};
 
 pub(super) use export::build_feed;
 pub use export::build_site_state;
@@ -205,6 +205,9 @@ impl Planner<'_> {
             return Some(link);
         }
         link.inbound_flows = inbound_flows;
+        let failure = blocker.as_ref().map(|(reason, _)| *reason);
+        link.path_failure =
+            failure.filter(|reason| PATH_FAILURES.contains(reason)).map(str::to_owned);
         let waiting = unconfirmed.filter(|_| !was_applied).map(|text| (REASON_MIGRATING, text));
         let finding = match declared {
             Some(_) => problem.or(waiting).or(blocker),

@@ -2,7 +2,7 @@
 
 use std::process::ExitCode;
 
-use crds::v1alpha1::{Link, LinkEncryption, LinkStatus};
+use crds::v1alpha1::{GetVpnGroup, Link, LinkEncryption, LinkStatus};
 use operator_core::health::{self, REASON_OPERATOR_TOO_OLD, REASON_STATUS_STALE};
 use operator_core::link::{self, REASON_ESTABLISHED};
 use serde_json::{Value, json};
@@ -88,6 +88,7 @@ pub(super) async fn run(
                     runtime::print_error!("warning: {site}: {}", problem.message);
                 }
             }
+            note_optional_encryption(&group);
             links.extend_from_slice(link::list(&group));
         }
     }
@@ -101,18 +102,23 @@ pub(super) async fn run(
     if !services.is_empty() && arguments.output.is_table() {
         try_print!("\n{}", render(arguments.output, &services, SERVICE_COLUMNS));
     }
-    for link in &links {
-        print_warnings(link);
-        if link.reason == REASON_ESTABLISHED && link.link.encryption != LinkEncryption::Required {
+    links.iter().for_each(print_warnings);
+    let is_established = links.iter().all(|link| link.reason == REASON_ESTABLISHED);
+    Ok(exit_code_for_checks(is_complete && is_established && !links.is_empty()))
+}
+
+fn note_optional_encryption(group: &GetVpnGroup) {
+    for link in link::list(group).iter().filter(|link| link.reason == REASON_ESTABLISHED) {
+        let name = &link.link.name;
+        let mut entries = group.spec.links.iter();
+        if entries.any(|entry| entry.name == *name && entry.encryption != LinkEncryption::Required)
+        {
             runtime::print_error!(
-                "note: {}: after a rebuild or restore, members would send plaintext to `{}`; repeat `link add`, or set the link's `encryption: Required`",
-                link.site.name,
-                link.link.name
+                "note: {}: after a rebuild or restore, members would send plaintext to `{name}`; repeat `link add`, or set the link's `encryption: Required`",
+                link.site.name
             );
         }
     }
-    let is_established = links.iter().all(|link| link.reason == REASON_ESTABLISHED);
-    Ok(exit_code_for_checks(is_complete && is_established && !links.is_empty()))
 }
 
 fn build_service_rows(link: &LinkStatus) -> impl Iterator<Item = Value> {

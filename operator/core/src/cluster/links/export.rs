@@ -14,7 +14,7 @@ use crate::cluster::groups;
 use crate::cluster::index::{Selection, View};
 use crate::feed::{AdmittedWorkload, FeedLinks};
 use crate::link::site_state::{MAX_PROBE_TARGETS, SiteState};
-use crate::link::{self, REASON_KEYS_MISSING, REASON_PROBES_LOST};
+use crate::link::{self, REASON_ESTABLISHED};
 use crate::objects::labels;
 use crate::pods::admissions::current_step;
 use crate::pods::network_policies::transport::OPERATOR_POD_LABELS;
@@ -128,23 +128,21 @@ pub(in crate::cluster) fn build_feed(view: &View<'_>, group: &GetVpnGroup) -> Fe
         let mut state = LinkState::new(link::group_id(link), link::scope(link), step);
         let contact = view.contact(link);
         let remote = contact.and_then(|contact| contact.state.as_ref());
-        let has_lost_probes = link.reason == REASON_PROBES_LOST;
         // Without traffic to the other site, only probes can show that the path works again.
         if let Some(remote) = remote
             && link.progress.is_declared
-            && (step < Bidirectional || has_lost_probes)
+            && (step < Bidirectional || link.reason != REASON_ESTABLISHED)
         {
             state.probe_targets.clone_from(&remote.probe_targets);
             // Before 0.5.0, a site names none at the last step.
-            if state.probe_targets.is_empty() && has_lost_probes {
+            if state.probe_targets.is_empty() && step == Bidirectional {
                 state.probe_targets.extend(remote.members.keys().take(MAX_PROBE_TARGETS));
             }
         }
         let is_answering = contact.is_some_and(|contact| contact.failure.is_none());
         let is_usable = is_answering
             && contact.is_some_and(|contact| contact.is_routed != Some(false))
-            && !has_lost_probes
-            && link.reason != REASON_KEYS_MISSING;
+            && link.path_failure.is_none();
         let list = if is_usable { &mut feed.endpoints.current } else { &mut feed.endpoints.stale };
         match remote {
             _ if step < Bidirectional => {}

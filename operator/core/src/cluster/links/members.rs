@@ -24,6 +24,8 @@ use crate::objects::list_utils::join;
 use crate::resources::group_sharing::GroupKey;
 use crate::workload::Identity;
 
+pub(super) const PATH_FAILURES: [&str; 2] = [REASON_PROBES_LOST, REASON_KEYS_MISSING];
+
 /// Time in which every member reports its flows, and its probes' results.
 const MIN_STEP_SECONDS: i64 = 10;
 /// Number of unanswered probes after which the path counts as blocked.
@@ -219,10 +221,11 @@ impl<'a> Members<'a> {
 
     /// A new leader has no reports at first, which must not look like a repair.
     fn keep_earlier_finding(&self) -> Option<Finding> {
-        let mut reasons = [REASON_PROBES_LOST, REASON_KEYS_MISSING].into_iter();
-        let reason = reasons.find(|reason| *reason == self.link.reason)?;
+        let earlier = self.link.path_failure.as_deref();
+        let reason = PATH_FAILURES.into_iter().find(|reason| Some(*reason) == earlier)?;
         let is_incomplete = self.all.iter().any(|member| member.report.is_none());
-        (self.is_new_leader && is_incomplete).then(|| (reason, self.link.message.clone()))
+        (self.is_new_leader && is_incomplete)
+            .then(|| (reason, "waiting for the members to report again".to_owned()))
     }
 
     pub(super) fn reports(&self) -> impl Iterator<Item = (&Member<'a>, &'a TrafficReport)> {
