@@ -79,7 +79,7 @@ impl Release {
 
         // The releases share a target directory, because most of their dependencies are the same.
         let target = self.cache.join("target");
-        let mut build = workspace::build_command(&SHIPPED_BINARIES);
+        let mut build = workspace::plain_build_command(&SHIPPED_BINARIES);
         build.current_dir(&sources).env("CARGO_INCREMENTAL", "0");
         build.arg("--target-dir").arg(&target);
         if !run.check_command(&format!("build {commit}"), &build)? {

@@ -3,8 +3,8 @@
 //! The binaries are static, so an image contains little more than one binary and its licence. The
 //! member image adds `nft` and its shared libraries. No product image contains a shell.
 //!
-//! `--profile dev` reuses the local test binaries and includes their shared libraries, which saves
-//! a rebuild of several minutes. Such images are for testing only.
+//! `--profile dev` reuses the local test binaries, which saves a rebuild of several minutes. They
+//! are static too, but have debug assertions, so such images are for testing only.
 
 pub(crate) mod dockerfile;
 mod recipe;
@@ -21,7 +21,7 @@ use e2e_cluster::{files, tar};
 
 use crate::architecture::Architecture;
 use crate::debian::{Package, Sysroot};
-use crate::sbom::CrateGraph;
+use crate::sbom::{CrateGraph, SHIPPED_BINARIES};
 use crate::{programs, revision, target_directory, workspace};
 pub(crate) use recipe::{BuildInputs, NONROOT_USER, busybox_files, system_files};
 use recipe::{ImageRecipe, RECIPES};
@@ -204,6 +204,10 @@ pub(crate) fn ensure_static(directory: &Path, names: &[&str], system: &Sysroot) 
 /// `names`.
 pub(crate) fn build_dev_binaries(names: &[&str], build: &mut Command) -> Result<PathBuf> {
     programs::run_in_foreground(build, "failed to build the workspace")?;
+    let shipped: Vec<_> =
+        SHIPPED_BINARIES.into_iter().filter(|name| names.contains(name)).collect();
+    let system = Sysroot::for_architecture(Architecture::host()?)?;
+    ensure_static(&workspace::dev_bin_dir(), &shipped, &system)?;
     let stripped = target_directory().join("images").join("programs");
     strip(names, &workspace::dev_bin_dir(), &stripped)?;
     Ok(stripped)

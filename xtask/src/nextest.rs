@@ -75,7 +75,7 @@ impl<'a> Nextest<'a> {
         let program = tools::nextest()?;
         let mut build = cargo();
         build.args(["build", "--workspace", "--all-targets", "--locked"]);
-        build.args(&excluded);
+        workspace::link_statically(build.args(&excluded));
         if !run.check_command("build", &build)? {
             return Ok(None);
         }

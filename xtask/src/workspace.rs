@@ -3,6 +3,7 @@
 //! Cargo unifies dependency features across the selected crates. Selecting individual crates would
 //! rebuild kube, k8s-openapi and their dependencies for each selection, which takes minutes.
 
+use std::os::unix::fs::{DirEntryExt, MetadataExt};
 use std::path::{Path, PathBuf};
 use std::process::Command;
 
@@ -54,10 +55,39 @@ pub(crate) fn build_with_tool(profile: &str, tool: &str) -> Result<PathBuf> {
 
 /// Returns the cargo command that [`build`] runs.
 pub(crate) fn build_command(names: &[&str]) -> Command {
+    let mut command = plain_build_command(names);
+    link_statically(&mut command);
+    command
+}
+
+/// Returns a command that builds as plain cargo does, and so needs no static libc.
+pub(crate) fn plain_build_command(names: &[&str]) -> Command {
     let mut command = cargo();
     command.args(["build", "--workspace", "--locked"]);
     command.args(names.iter().map(|name| format!("--bin={name}")));
     command
+}
+
+/// Has a development build link the shipped programs as a release does. Entropy, name resolution
+/// and user lookups work differently in a static program.
+pub(crate) fn link_statically(build: &mut Command) {
+    if let Some(own) = std::env::var_os("RUSTC_WRAPPER") {
+        build.env("GETVPN_RUSTC_WRAPPER", own);
+    }
+    build.env("RUSTC_WRAPPER", root().join("xtask/rustc-static"));
+    // Cargo does not know what a wrapper changes, and would keep what it has linked without one.
+    let outputs = std::fs::read_dir(dev_bin_dir().join("deps")).into_iter().flatten().flatten();
+    let dynamic = SHIPPED_BINARIES.map(|name| find_dynamic_inode(&dev_bin_dir().join(name)));
+    for output in outputs.filter(|output| dynamic.contains(&Some(output.ino()))) {
+        // If this fails, the check of the images reports the program.
+        let _ = std::fs::remove_file(output.path());
+    }
+}
+
+fn find_dynamic_inode(program: &Path) -> Option<u64> {
+    let headers = processes::run(Command::new("readelf").arg("--program-headers").arg(program));
+    let metadata = program.metadata().ok()?;
+    headers.ok()?.contains("INTERP").then(|| metadata.ino())
 }
 
 /// Returns the environment variables that embed the version and commit in the binaries.
@@ -84,7 +114,8 @@ pub(crate) fn build_for_demo() -> Result<PathBuf> {
          These are development builds for this machine. Use `cargo xtask build` for production \
          binaries."
     );
-    build(&["keyserver", "gm-sidecar", "kubectl-getvpn"])?;
+    let mut build = plain_build_command(&["keyserver", "gm-sidecar", "kubectl-getvpn"]);
+    programs::run_in_foreground(&mut build, "failed to build the binaries")?;
     Ok(dev_bin_dir())
 }
 

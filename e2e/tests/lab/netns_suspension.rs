@@ -60,12 +60,15 @@ impl SuspendableKeyServer {
         let offset_file = directory.join("behind");
         std::fs::write(&offset_file, "0").expect("written");
         let node = rig.lab.node("ks-0").expect("node");
+        let test = std::env::current_exe().expect("a path");
+        let program = test.with_file_name("../examples/dynamic_keyserver");
+        assert!(program.exists(), "run `cargo build --workspace --examples`");
         let mut command = Command::new("ip");
         command
             .args(["netns", "exec", &node.namespace, "env"])
             .arg(format!("CLOCKS_BEHIND={}", offset_file.display()))
             .arg(format!("LD_PRELOAD={}", library.display()))
-            .arg(&node.program)
+            .arg(program)
             .arg("--config")
             .arg(&node.configuration)
             .process_group(0);
