@@ -8,6 +8,7 @@ mod local_interface;
 mod namespace;
 mod source_specific;
 mod traces;
+mod user_namespace;
 
 use std::time::Duration;
 

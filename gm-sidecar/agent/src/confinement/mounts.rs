@@ -12,7 +12,8 @@ use nix::sched::{CloneFlags, unshare};
 /// Mounts that the container runtime makes for every container. Those below `/proc` and `/sys`
 /// hide something, or make it read-only.
 const KEPT_TREES: [&str; 3] = ["/etc", "/proc", "/sys"];
-const KEPT_MOUNTS: [&str; 2] = ["/", "/dev"];
+/// In a user namespace, the runtime cannot create devices, and mounts them onto empty files.
+const KEPT_MOUNTS: [&str; 5] = ["/", "/dev", "/dev/null", "/dev/random", "/dev/urandom"];
 
 pub(super) fn unmount_volumes() -> io::Result<()> {
     unshare(CloneFlags::CLONE_NEWNS)?;
@@ -51,7 +52,7 @@ mod tests {
 
     #[test]
     fn everything_but_the_runtimes_own_mounts_is_a_volume() {
-        let mounts = r"/ /proc /proc/kcore /dev /dev/shm /dev/net/tun /sys/fs/cgroup /etc/hosts
+        let mounts = r"/ /proc /proc/kcore /dev /dev/urandom /dev/shm /dev/net/tun /sys/fs/cgroup /etc/hosts
             /host/cgroup /host/cgroup/cpu /run/netns /run/netns/cni-1 /run/netns /system /a\040b";
         let lines = mounts.split_whitespace();
         let lines = lines.map(|path| format!("7 1 0:1 / {path} rw - tmpfs tmpfs rw\n"));
