@@ -27,6 +27,23 @@ jobs:
       name: soak
       command: xtask/setup --all-tests && cargo xtask soak --seed "$(shuf -i 1000-999999 -n 1)" ${{ matrix.shape }}
 
+  kind:
+    runs-on: ubuntu-24.04
+    timeout-minutes: 120
+    steps:
+      - uses: actions/checkout@v4
+      - uses: azure/setup-helm@v4
+      - uses: helm/kind-action@v1
+        with:
+          version: v0.30.0
+          cluster_name: kind
+      - run: xtask/install
+      - name: Run the commands of the quickstart
+        run: |
+          export PATH="$PWD/target/plugin/bin:$PATH"
+          kubectl get getvpngroups,groupmembers --all-namespaces
+          sed -n '/^## Rehearse/,$s/^\$ //p' docs/tutorial/first-group.md | bash -ex
+
   search:
     runs-on: ubuntu-24.04
     timeout-minutes: 90

@@ -6,6 +6,7 @@ mod compatibility;
 mod gdoi_imported;
 mod gdoi_routers;
 mod generated_hosts;
+mod install_script;
 mod interop_esp;
 mod interop_ike_tshark;
 mod interop_inband_rekey;
