@@ -1,8 +1,11 @@
 //! Checks whether the `protect` command can enable encryption for the given namespaces. Does not
 //! change the cluster.
 
+use crds::link::find_overlap;
 use crds::v1alpha1::{GetVpnGroupSpec, GroupMember, MemberPlacement, MigrationStep};
+use ipnet::IpNet;
 use k8s_openapi::api::core::v1::{LimitRange, Namespace, Pod, ResourceQuota};
+use k8s_openapi::api::networking::v1::NetworkPolicy;
 use k8s_openapi::api::storage::v1::StorageClass;
 use kube::api::ListParams;
 use kube::{Api, ResourceExt};
@@ -14,11 +17,14 @@ use operator_core::pods::namespace_protection::{
     DEFAULT_GROUP_MEMBER_NAME, EMPTY_DIR_NOTE, GroupName, NamespaceProtection, default_placement,
     has_default_storage_class, has_dns_label_chars,
 };
+use operator_core::pods::network_policies::is_getvpn_policy;
+use operator_core::resources::group_member::pods::pod_ip_addresses;
 use operator_core::resources::group_member::pods::{is_finished, uses_host_network};
 
 use super::connection::Connection;
 use super::error::ClusterError;
 use super::installation::{Installation, scan_plugin_policies};
+use super::pod_networks::PodNetworks;
 use super::preflight::is_version_below;
 
 /// The component that encrypts a pod's traffic: a sidecar or the node agent.
@@ -217,12 +223,27 @@ pub async fn find_plugin_policies<'a>(
         listed => listed?,
     };
     let pods = pods.iter().filter(|it| !is_finished(it) && !uses_host_network(it));
+    let mut pod_networks = None;
+    let mut has_network_policies = true;
+    if policies.has_uniform_policies() {
+        let namespaced = connection.with_namespace(name);
+        pod_networks = PodNetworks::find(&namespaced).await.ok().map(|found| found.networks);
+        let listed = namespaced.list::<NetworkPolicy>(None, "list NetworkPolicies").await;
+        has_network_policies = !listed.is_ok_and(|listed| listed.iter().all(is_getvpn_policy));
+    }
+    let addresses: Vec<_> = pods.clone().flat_map(pod_ip_addresses).map(IpNet::from).collect();
+    // The operator checks the addresses of all pods before it encrypts.
+    let may_have_pods = |network: &IpNet| {
+        find_overlap(pod_networks.as_ref().unwrap_or(&addresses), &[*network]).is_some()
+    };
     Ok(policies.find_selecting(&NamespacePods {
         name,
         labels: Some(namespace.labels()),
         pods: pods.map(ResourceExt::labels).collect(),
         // The operator checks the policies about the group's hosts.
         peer_networks: Vec::new(),
+        may_have_pods: &may_have_pods,
+        has_network_policies,
     }))
 }
 

@@ -26,7 +26,10 @@ use crate::resources::group_sharing::{self, GroupKey};
 use crate::workload::{Identity, Kind, Workload};
 
 pub use network::{default_ip_blocks, observe_announcements};
-pub(super) use network::{describe_reliance, list_known_pod_families, list_peer_networks};
+pub(super) use network::{
+    describe_reliance, has_network_policies, list_known_pod_families, list_peer_networks,
+    may_have_pods,
+};
 
 /// The members that the key servers list, by lowercase host name.
 pub type RegisteredMembers = BTreeMap<String, MemberRow>;

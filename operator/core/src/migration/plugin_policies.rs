@@ -61,8 +61,7 @@ pub struct PluginPolicy {
     dialect: Option<Dialect>,
     subjects: Vec<Subject>,
     is_layer_7: bool,
-    /// Present if the policy has no effect on traffic between pods.
-    only_networks: Option<Vec<IpNet>>,
+    uniform: Option<rules::Uniform>,
 }
 
 impl PluginPolicy {
@@ -81,6 +80,9 @@ pub struct NamespacePods<'a> {
     pub pods: BTreeSet<&'a Labels>,
     /// The networks in which the pods have peers that encrypt and are not pods.
     pub peer_networks: Vec<IpNet>,
+    /// Whether any pod of the cluster may have an address in a network.
+    pub may_have_pods: &'a dyn Fn(&IpNet) -> bool,
+    pub has_network_policies: bool,
 }
 
 /// The policies that may select a pod of one namespace.
@@ -137,6 +139,11 @@ impl PluginPolicies {
         self.served.keys().any(|resource| resource.ends_with(".cilium.io"))
     }
 
+    /// Returns whether a result may depend on the last two fields of [`NamespacePods`].
+    pub fn has_uniform_policies(&self) -> bool {
+        self.policies.iter().any(|policy| policy.uniform.is_some())
+    }
+
     pub fn serves_cilium_endpoints(&self) -> bool {
         self.served.contains_key("ciliumendpoints.cilium.io")
     }
@@ -151,10 +158,16 @@ impl PluginPolicies {
             let mut peers = namespace.peer_networks.iter();
             peers.any(|peers| peers.contains(network) || network.contains(peers))
         };
+        let is_unaffected = |uniform: &rules::Uniform| {
+            let has_pods =
+                |network: &IpNet| uniform.matches_pods && (namespace.may_have_pods)(network);
+            !(uniform.allows_rest && namespace.has_network_policies)
+                && !uniform.networks.iter().any(|network| has_peers(network) || has_pods(network))
+        };
         let selecting = self.policies.iter().filter(|policy| {
             policy.namespace.as_ref().is_none_or(|name| name == namespace.name)
-                && policy.only_networks.as_ref().is_none_or(|only| only.iter().any(has_peers))
                 && policy.subjects.iter().any(selects)
+                && !policy.uniform.as_ref().is_some_and(is_unaffected)
         });
         Selecting {
             namespace: namespace.name.to_owned(),

@@ -2,6 +2,7 @@
 
 use std::collections::BTreeSet;
 
+use crds::link::find_overlap;
 use operator_core::migration::plugin_policies::{
     Dialect, NamespacePods, Opening, PluginPolicies, Scan,
 };
@@ -46,7 +47,16 @@ fn failed_discovery_stops_the_scan() {
 }
 
 /// Returns the reason and the message of the condition in `shop`. The group has `spec`.
-fn evaluate(policies: &PluginPolicies, has_pod: bool, mut spec: Value) -> (&'static str, String) {
+fn evaluate(policies: &PluginPolicies, has_pod: bool, spec: Value) -> (&'static str, String) {
+    evaluate_with(policies, has_pod, false, spec)
+}
+
+fn evaluate_with(
+    policies: &PluginPolicies,
+    has_pod: bool,
+    has_network_policies: bool,
+    mut spec: Value,
+) -> (&'static str, String) {
     spec["groupID"] = json!(7);
     let step = spec.get("flowAnnouncements").map(|_| "Enforced");
     let status = json!({ "flowAnnouncements": step });
@@ -57,6 +67,10 @@ fn evaluate(policies: &PluginPolicies, has_pod: bool, mut spec: Value) -> (&'sta
         labels: Some(&Labels::from([("team".to_owned(), "a".to_owned())])),
         pods: BTreeSet::from_iter(has_pod.then_some(&pod)),
         peer_networks: vec!["10.7.0.0/16".parse().expect("a network")],
+        may_have_pods: &|network| {
+            find_overlap(&[parse(json!("10.1.0.0/16"))], &[*network]).is_some()
+        },
+        has_network_policies,
     };
     let condition = policies.build_condition(&group, &pods);
     condition.map_or_else(Default::default, |found| (found.reason, found.message))
@@ -159,6 +173,13 @@ fn policy(spec: Value) -> Value {
 fn a_policy_counts_only_if_it_can_affect_traffic_between_members() {
     const CILIUM: &str = "ciliumclusterwidenetworkpolicies.cilium.io";
     const ADMIN: &str = "adminnetworkpolicies.policy.networking.k8s.io";
+    const ANTREA: &str = "clusternetworkpolicies.crd.antrea.io";
+    const CALICO: &str = "globalnetworkpolicies.crd.projectcalico.org";
+    let allow = json!({ "action": "Allow", "source": {}, "destination": {} });
+    let deny = |network: &str| json!({ "action": "Deny", "destination": { "nets": [network] } });
+    let antrea =
+        |peer: Value| json!({ "appliedTo": [{}], "egress": [{ "action": "Drop", "to": [peer] }] });
+    let with_rest = |rest: Value| json!({ "endpointSelector": {}, "egress": rest, "egressDeny": [{ "toCIDR": ["192.0.2.1/32"] }] });
     let cilium = |isolates: bool, rule: Value| json!({ "endpointSelector": {}, "enableDefaultDeny": { "egress": isolates }, "egressDeny": [rule] });
     let admin = |network: &str| json!({ "subject": { "namespaces": {} }, "egress": [{ "to": [{ "networks": [network] }] }] });
     for (resource, spec, counts) in [
@@ -169,11 +190,42 @@ fn a_policy_counts_only_if_it_can_affect_traffic_between_members() {
         (CILIUM, cilium(false, json!({ "toPorts": [{}] })), true),
         (CILIUM, cilium(false, json!({ "toCIDR": ["192.0.2.1/32"], "toServices": [{}] })), true),
         (ADMIN, admin("169.254.169.254/32"), false),
-        (ADMIN, admin("192.0.2.0/24"), true),
+        (ADMIN, admin("192.0.2.0/24"), false),
+        (ADMIN, admin("10.1.2.0/24"), true),
+        (CILIUM, with_rest(json!([{ "toEntities": ["all"] }])), false),
+        (CILIUM, with_rest(json!([{ "toEntities": ["all"], "toPorts": [{}] }])), true),
+        (ANTREA, antrea(json!({ "ipBlock": { "cidr": "192.0.2.0/24" } })), false),
+        (ANTREA, antrea(json!({ "podSelector": {} })), true),
+        (CALICO, json!({ "types": ["Egress"], "egress": [deny("192.0.2.0/24"), allow] }), false),
+        (CALICO, json!({ "egress": [{ "action": "Log" }, deny("10.50.0.0/16"), allow] }), false),
+        // The rest is denied, in this direction or the other.
+        (CALICO, json!({ "egress": [deny("192.0.2.0/24")] }), true),
+        (
+            CALICO,
+            json!({ "types": ["Ingress", "Egress"], "egress": [deny("192.0.2.0/24"), allow] }),
+            true,
+        ),
+        (
+            CALICO,
+            json!({ "egress": [deny("192.0.2.0/24"), { "action": "Allow", "protocol": "TCP" }] }),
+            true,
+        ),
+        // These networks have pods or hosts, or are not those of the peers.
+        (CALICO, json!({ "egress": [deny("10.1.0.0/24"), allow] }), true),
+        (CALICO, json!({ "egress": [deny("10.7.0.0/24"), allow] }), true),
+        (CALICO, json!({ "ingress": [deny("192.0.2.0/24"), allow] }), true),
+        (
+            CALICO,
+            json!({ "egress": [{ "action": "Deny", "destination": { "notNets": ["192.0.2.0/24"] } }, allow] }),
+            true,
+        ),
     ] {
         let found = scan(resource, Some(&[policy(spec.clone())]));
         assert_eq!(describe(&found, true).is_some(), counts, "{spec}");
     }
+    // The network ignores the NetworkPolicies of pods to which it allows everything.
+    let found = scan(CALICO, Some(&[policy(json!({ "egress": [deny("192.0.2.0/24"), allow] }))]));
+    assert_eq!(evaluate_with(&found, true, true, json!({})).0, "NotEnforced");
 }
 
 #[test]

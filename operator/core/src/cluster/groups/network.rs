@@ -90,6 +90,26 @@ pub(in crate::cluster) fn list_peer_networks(
     networks
 }
 
+/// Returns whether `network` overlaps with the pods' addresses, or with a range that they come from.
+pub(in crate::cluster) fn may_have_pods(
+    view: &View<'_>,
+    group: &GetVpnGroup,
+    network: &IpNet,
+) -> bool {
+    let mut known = declared_networks(group);
+    known.extend(view.nodes().flat_map(pod_networks));
+    let mut pods = view.namespace_names().flat_map(|name| view.peek_pods(name));
+    crds::link::find_overlap(&known, &[*network]).is_some()
+        || pods.any(|pod| {
+            pod.holds_addresses() && pod.addresses.iter().any(|own| network.contains(own))
+        })
+}
+
+/// Returns whether the namespace has a NetworkPolicy that getvpn has not generated.
+pub(in crate::cluster) fn has_network_policies(view: &View<'_>, namespace: &str) -> bool {
+    !view.network_policies(namespace).into_iter().all(is_getvpn_policy)
+}
+
 /// Says which of this cluster's policies rely on announcements that the group's spec no longer
 /// asks for, and what would replace them.
 pub(in crate::cluster) fn describe_reliance(
@@ -100,10 +120,8 @@ pub(in crate::cluster) fn describe_reliance(
         return None;
     }
     let key = GroupKey::from_group(group);
-    let has_policies = |namespace: &str| {
-        let policies = view.network_policies(namespace);
-        !view.is_released(namespace) && !policies.into_iter().all(is_getvpn_policy)
-    };
+    let has_policies =
+        |namespace: &str| !view.is_released(namespace) && has_network_policies(view, namespace);
     let mut members = list_members(view, key);
     members.retain(|member| !is_gateway(member) && admits_pods(member));
     let ignoring = members.iter().filter_map(|member| {
@@ -129,6 +147,8 @@ pub(in crate::cluster) fn describe_reliance(
             labels: view.namespace_labels(&namespace),
             pods: own.map(|pod| &*pod.labels).collect(),
             peer_networks: list_peer_networks(view, group, &namespace),
+            may_have_pods: &|network| may_have_pods(view, group, network),
+            has_network_policies: has_network_policies(view, &namespace),
         });
         if let Some(bypass) = selecting.without_ignored(&group.spec).describe_bypass(false) {
             return Some(format!(

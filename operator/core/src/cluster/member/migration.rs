@@ -108,6 +108,8 @@ impl AcceptedMember<'_> {
             labels: self.view.namespace_labels(self.namespace()),
             pods: self.pods.iter().chain(self.unjoined).map(|pod| &*pod.labels).collect(),
             peer_networks: groups::list_peer_networks(self.view, self.group, self.namespace()),
+            may_have_pods: &|network| groups::may_have_pods(self.view, self.group, network),
+            has_network_policies: groups::has_network_policies(self.view, self.namespace()),
         };
         policies.build_condition(self.group, &pods)
     }

@@ -174,7 +174,7 @@ impl PluginPolicies {
                 dialect,
                 subjects: subject::parse(dialect, object),
                 is_layer_7: rules::has_layer_7_rules(dialect, object),
-                only_networks: rules::find_only_networks(dialect, object),
+                uniform: rules::find_uniform(dialect, object),
             });
         }
     }
