@@ -47,6 +47,8 @@ pub struct Kernel {
     desired: watch::Sender<(u64, Ruleset)>,
     status: watch::Sender<Status>,
     pub(crate) flow_addresses: Arc<flow_addresses::FlowAddresses>,
+    /// Notified once the routes are in line with a change of the host's addresses or routes.
+    pub(crate) network_changed: Arc<tokio::sync::Notify>,
 }
 
 /// The result of the reconciler's last pass.
@@ -113,6 +115,7 @@ impl Kernel {
             desired: watch::Sender::new((1, initial)),
             status: watch::Sender::default(),
             flow_addresses: Arc::default(),
+            network_changed: Arc::default(),
         }
     }
 

@@ -168,6 +168,9 @@ impl Runner {
                 Some(unknown) = await_or_pending(unknown) => self.handle_unknown_spi(&unknown),
                 Some(command) = commands.recv() => self.handle_command(command, reconciler).await,
                 Some(update) = updates.recv() => self.reconfigure(update).await,
+                () = self.kernel.network_changed.notified() => {
+                    self.member.memberships_mut().iter_mut().for_each(Membership::handle_network_change);
+                }
                 () = sleep_until(due) => {
                     self.member.handle_timeout(clock::now(), &mut entropy::fill);
                 }

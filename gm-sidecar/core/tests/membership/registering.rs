@@ -99,6 +99,36 @@ fn failed_rounds_back_off() {
     world.run_until_registered();
 }
 
+#[test]
+fn a_change_of_the_network_ends_the_backoff_at_a_bounded_rate() {
+    let change_for = |world: &mut World, tenths| {
+        for _ in 0..tenths {
+            world.member.memberships_mut()[0].handle_network_change();
+            world.run_for(Duration::from_millis(100));
+        }
+    };
+    let mut world = World::new(1);
+    world.set_servers_up(false);
+    world.run_for(seconds(900));
+    change_for(&mut world, 600);
+    assert!(world.attempts.windows(2).all(|pair| pair[1].0 - pair[0].0 >= seconds(1)));
+    let attempts = world.attempts.len();
+    world.run_for(seconds(900));
+    assert!(world.attempts.len() < attempts + 30, "it backs off again");
+    while world.member.poll_timeout().is_none_or(|(at, _)| at < world.now + seconds(10)) {
+        world.run_for(seconds(1));
+    }
+    world.set_servers_up(true);
+    change_for(&mut world, 20);
+    assert!(world.member.memberships()[0].is_registered());
+
+    // A key server that has refused would do so again.
+    let mut world = World::new(1);
+    world.servers[0].rejection = Some(RegistrationRejection::AuthorizationFailed);
+    change_for(&mut world, 250);
+    assert_eq!(world.attempts.len(), 1);
+}
+
 // GET VPN row 21
 #[test]
 fn wrong_psk_is_reported_with_cause() {

@@ -63,9 +63,13 @@ pub(super) async fn run(
     let mut ticks = 0_u64;
     let mut repairs = 0;
     let mut checks_network = true;
+    let mut has_network_changed = false;
     let mut paused = PausedConnections::new(&member);
     let has_successor = loop {
         this.reconcile(std::mem::take(&mut checks_network)).await?;
+        if std::mem::take(&mut has_network_changed) {
+            kernel.network_changed.notify_one();
+        }
         let may_repair = repairs < MAX_REPAIRS_PER_TICK;
         let fight = "cannot verify the firewall rules: another program keeps changing them";
         this.report("guard verification", (!may_repair).then_some(fight));
@@ -82,7 +86,7 @@ pub(super) async fn run(
             }
             result = this.network_events.changed() => {
                 result.map_err(NetworkError::Open)?;
-                checks_network = true;
+                (checks_network, has_network_changed) = (true, true);
             }
             _ = ticker.tick() => {
                 (ticks, repairs) = (ticks + 1, 0);

@@ -177,7 +177,16 @@ impl Membership {
         self.events.push_failure(key_server, kind, cause.into());
         if let Some(wait) = self.retries.fail_over(kind, entropy) {
             self.schedule_retry(now, wait);
+            if kind == FailureKind::KeyServerUnreachable {
+                self.retries.record_unreachable(now);
+            }
         }
+    }
+
+    /// Call this when a local address or route has changed. A member that could reach no key server
+    /// then retries early.
+    pub fn handle_network_change(&mut self) {
+        self.retries.record_network_change();
     }
 
     /// Records that this member cannot enforce the group's policy. Retries only after a long delay,

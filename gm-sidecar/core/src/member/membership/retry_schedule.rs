@@ -25,12 +25,19 @@ const INITIAL_RETRANSMISSION_POLICY: RetransmissionPolicy = RetransmissionPolicy
 const EXTRA_RETRANSMISSIONS_PER_ROUND: u32 = 2;
 const MAX_RETRANSMISSIONS: u32 = 8;
 
+/// Time between attempts that changes of the local network bring forward.
+const MIN_RETRY_INTERVAL: Duration = Duration::from_secs(1);
+
 pub(super) struct RetrySchedule {
     servers: KeyServerList,
     back_off: BackOff,
     next: Next,
     /// The reason for the attempt that started last.
     reason: RegistrationReason,
+    /// The earliest time for a retry, if the last attempt has reached no key server.
+    unreachable_until: Option<Instant>,
+    /// Whether an address or a route has changed since that attempt started.
+    has_network_changed: bool,
 }
 
 #[derive(Clone, Copy, PartialEq)]
@@ -48,6 +55,8 @@ impl RetrySchedule {
             back_off: BackOff::new(settings.timing.retry_initial, settings.timing.retry_max),
             next: Next::Wait(now, RegistrationReason::First),
             reason: RegistrationReason::First,
+            unreachable_until: None,
+            has_network_changed: false,
         }
     }
 
@@ -60,10 +69,11 @@ impl RetrySchedule {
     }
 
     pub(super) fn due(&self) -> Option<(Instant, RegistrationReason)> {
-        match self.next {
-            Next::Wait(at, reason) => Some((at, reason)),
-            _ => None,
-        }
+        let Next::Wait(at, reason) = self.next else {
+            return None;
+        };
+        let early = self.unreachable_until.filter(|_| self.has_network_changed);
+        Some((early.map_or(at, |early| early.min(at)), reason))
     }
 
     pub(super) fn connecting_to(&self) -> Option<SocketAddr> {
@@ -75,6 +85,16 @@ impl RetrySchedule {
 
     pub(super) fn wait(&mut self, until: Instant, reason: RegistrationReason) {
         self.next = Next::Wait(until, reason);
+        self.unreachable_until = None;
+    }
+
+    /// Lets a change of the network shorten the current wait.
+    pub(super) fn record_unreachable(&mut self, now: Instant) {
+        self.unreachable_until = Some(now + MIN_RETRY_INTERVAL);
+    }
+
+    pub(super) fn record_network_change(&mut self) {
+        self.has_network_changed = true;
     }
 
     /// Returns whether an attempt starts now.
@@ -83,6 +103,7 @@ impl RetrySchedule {
             return false;
         };
         (self.next, self.reason) = (Next::Nothing, reason);
+        self.has_network_changed = false;
         if reason != RegistrationReason::Retry {
             self.servers.reset();
         }
