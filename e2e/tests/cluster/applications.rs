@@ -117,7 +117,11 @@ impl Drop for Script {
     }
 }
 
-fn create_namespace<'a>(cluster: &'a Cluster, name: &str, pods: &[(&str, usize)]) -> Namespace<'a> {
+pub(crate) fn create_namespace<'a>(
+    cluster: &'a Cluster,
+    name: &str,
+    pods: &[(&str, usize)],
+) -> Namespace<'a> {
     let namespace = Namespace::new(cluster, name).expect("a namespace");
     let unlabel = ["label", "namespace", name, "getvpn.dev/injection-"];
     cluster.kubectl(&unlabel).expect("labelled");
@@ -128,14 +132,14 @@ fn create_namespace<'a>(cluster: &'a Cluster, name: &str, pods: &[(&str, usize)]
     namespace
 }
 
-fn attach(namespace: &Namespace<'_>, pod: &str) -> (PodNetns, IpAddr) {
+pub(crate) fn attach(namespace: &Namespace<'_>, pod: &str) -> (PodNetns, IpAddr) {
     let address = namespace.wait_for_pod_ready(pod, TIMEOUT).expect("ready");
     let network = PodNetns::attach(namespace.cluster, &namespace.name, pod);
     (network.expect("its network"), address)
 }
 
 /// Creates a Service for the pod of the same name, and returns its cluster IP.
-fn create_service(namespace: &Namespace<'_>, name: &str) -> String {
+pub(crate) fn create_service(namespace: &Namespace<'_>, name: &str) -> String {
     let ports = ["TCP", "UDP"].map(|protocol| {
         json!({ "name": protocol.to_lowercase(), "protocol": protocol, "port": 80, "targetPort": 7000 })
     });

@@ -56,6 +56,7 @@ mod services;
 mod shared_group;
 mod start_order;
 mod tenants;
+mod udp_responses;
 mod uninstallation;
 mod upgrade;
 mod used_permissions;

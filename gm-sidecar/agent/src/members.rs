@@ -116,7 +116,8 @@ impl Members {
                         TUN_NAME,
                     ))
                     .map_err(|error| NodeError::Cleanup(Box::new(error.into())))
-            })?;
+            })?
+            .detach();
             self.remove(&sandbox.id);
         }
         Ok(())

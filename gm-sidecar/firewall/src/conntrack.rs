@@ -31,6 +31,8 @@ pub struct ConntrackEntry {
     pub has_seen_reply: bool,
     pub mark: u32,
     pub zone: u16,
+    /// Whether its requests are in a zone of their own, so that only responses match it.
+    pub is_draining: bool,
 }
 
 impl ConntrackEntry {
@@ -144,6 +146,7 @@ pub struct ChangedServices<'a> {
     /// `None` for a frontend that the pod no longer translates.
     changes: BTreeMap<ServiceFrontend, Option<&'a DnatEntry>>,
     nodes: &'a BTreeSet<IpAddr>,
+    adds_or_removes_udp: bool,
     /// The new UDP Services. The pod takes their flows over from the node.
     pub added_udp: BTreeSet<SocketAddr>,
 }
@@ -154,6 +157,7 @@ impl<'a> ChangedServices<'a> {
         let mut changed = Self {
             changes: BTreeMap::new(),
             nodes: &new.elements.nodes,
+            adds_or_removes_udp: false,
             added_udp: BTreeSet::new(),
         };
         let old = old.map(|old| old.elements.frontends.clone()).unwrap_or_default();
@@ -169,6 +173,8 @@ impl<'a> ChangedServices<'a> {
             if affects_flows {
                 changed.changes.insert(*target, new.elements.frontends.get(target));
             }
+            changed.adds_or_removes_udp |=
+                target.protocol == ServiceProtocol::Udp && before.is_some() != after.is_some();
             if let (None, Some(address), ServiceProtocol::Udp) =
                 (before, target.address, target.protocol)
             {
@@ -211,7 +217,9 @@ impl<'a> ChangedServices<'a> {
     /// whose endpoint was removed, and for TCP connection attempts that predate their Service's
     /// rule. Established TCP connections are left alone.
     pub fn is_stale(&self, entry: &ConntrackEntry) -> bool {
-        let ConntrackEntry { original, reply, .. } = entry;
+        let ConntrackEntry { original, reply, is_draining: false, .. } = entry else {
+            return false;
+        };
         let is_udp = original.protocol == Some(protocol::UDP);
         let is_translated = reply.source != original.destination;
         // The pod's own DNAT chose this Service, and conntrack does not know the endpoint.
@@ -236,13 +244,21 @@ impl<'a> ChangedServices<'a> {
         }
     }
 
-    /// Returns whether any UDP flow may have to return to the node.
-    pub fn removes_udp(&self) -> bool {
-        let mut changes = self.changes.iter();
-        changes.any(|(target, after)| target.protocol == ServiceProtocol::Udp && after.is_none())
+    /// Returns whether any UDP flow may have to move between the node and the pod.
+    pub fn may_move_udp(&self) -> bool {
+        self.adds_or_removes_udp
     }
 
-    pub fn returns_to_node(&self, entry: &ConntrackEntry) -> bool {
-        entry.is_plaintext() && matches!(self.find(&entry.original), Some(None))
+    /// Returns whether the other of the node and the pod translates this UDP flow from now on.
+    pub fn has_moved(&self, entry: &ConntrackEntry) -> bool {
+        let ConntrackEntry { original, reply, .. } = entry;
+        let is_translated =
+            (reply.source, reply.source_port) != (original.destination, original.destination_port);
+        match self.find(original) {
+            _ if original.protocol != Some(protocol::UDP) || !entry.is_plaintext() => false,
+            Some(None) => is_translated,
+            Some(Some(_)) => !is_translated && self.is_stale(entry),
+            None => false,
+        }
     }
 }

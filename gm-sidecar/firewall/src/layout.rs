@@ -35,9 +35,12 @@ pub enum TableId {
 pub const TABLE_PREFIX: &str = "getvpn_";
 /// Temporary table in which the node agent pauses connections while it moves their NAT.
 pub const PAUSED_CONNECTIONS_TABLE: &str = "getvpn_adoption";
-/// Temporary table that puts UDP flows into [`DRAINING_ZONE`] while they return to the node.
+/// Temporary table that tracks responses in [`DRAINING_ZONE`] while their flows' entries are replaced.
 pub const DRAINING_FLOWS_TABLE: &str = "getvpn_draining";
 pub const DRAINING_ZONE: u16 = 10848;
+/// The zones for the unused direction of a conntrack entry that only one direction may match. A
+/// flow that has moved there and back has one such entry without NAT, and one with it.
+pub const UNUSED_ZONES: [u16; 2] = [10849, 10850];
 /// Table that counts packets before and after a pod's own firewall.
 pub const FIREWALL_CHECK_TABLE: &str = "getvpn_check";
 /// Prefix of the node's tables that keep its source NAT away from members' packets to hosts.

@@ -130,7 +130,7 @@ const TOOLS_ONLY: &str = "package(xtask) | binary_id(gdoi::gdoi) \
 const WIRE_FORMATS: &str = "test(/^interop_(esp|ike_tshark|inband_rekey|openssl)::/)";
 /// Lab tests that wait for minutes. The simulation and the alerts' rule tests cover their logic.
 const LONG_LAB: &str =
-    "test(/^(netns_(gdoi_members|partition|restore)::alone|alone::netns_alerts)::/)";
+    "test(/^(install_script|netns_(gdoi_members|partition|restore)::alone|alone::netns_alerts)::/)";
 /// `cargo xtask test-kernel` runs these lab tests.
 const STOCK_KERNEL: &str = "test(/^stock_kernel::/)";
 pub(super) const BESIDE_NEWER_NFT: &str =
@@ -138,7 +138,7 @@ pub(super) const BESIDE_NEWER_NFT: &str =
 /// Unit tests of the CEL rules, which run again to show that a real API server agrees.
 const CEL_RULES: &str = "binary_id(crds::cel_rules)";
 /// Cluster tests that take minutes each. The last reads the audit log of all others.
-const LONG_SCENARIOS: &str = "test(/^(applications::quickstart|audit|company_ca|diagnosis|emergency_exit|gitops|hosts|key_servers|label_policy|node_failures|pair_keys|plugin_policies|routers|start_order|tenants|uninstallation|used_permissions)::alone::/)";
+const LONG_SCENARIOS: &str = "test(/^(applications::quickstart|audit|company_ca|diagnosis|emergency_exit|gitops|hosts|key_servers|label_policy|node_failures|pair_keys|plugin_policies|routers|start_order|tenants|udp_responses|uninstallation|used_permissions)::alone::/)";
 const OWN_CLUSTER: &str = "test(/^(announcements|commands|linked_upgrade|links|production|published|upgrade|vm|whole_cluster)::/)";
 const ON_PRODUCTION: &str =
     "test(/^(announcements|injection|pod_life|production|quickstart|services)::/)";
@@ -215,8 +215,9 @@ impl Step {
         match (self.suite, self.tier) {
             (Suite::Static, _) => "git",
             (Suite::Unit | Suite::Lab, Tier::Check) => "git openssl python3 tshark",
-            (Suite::Unit, Tier::Test) => "chromium dot ip nft prometheus promtool python3 tshark",
+            (Suite::Unit, Tier::Test) => "chromium dot ip nft prometheus promtool python3 runc tshark",
             (Suite::Unit, Tier::All) => "valgrind",
+            (Suite::Lab, Tier::All) => "apt-get containerd curl ip nft ping podman prometheus promtool runc",
             (Suite::Lab, _) => {
                 "bird charon-systemd curl ip keepalived nft ping prometheus promtool swanctl"
             }

@@ -22,14 +22,21 @@ pub fn build_pause_table() -> Table {
     let mut table = Table::default();
     for family in FAMILIES {
         table.sets.push(declare("paused", family));
-        let actions = [Reason::ConnectionPaused.drop(), Statement::NoTrack];
-        add_chains(&mut table, "paused", family, [TCP_SPORT, TCP_DPORT], actions);
+        let sent = Expr::concat([daddr(family), TCP_DPORT, TCP_SPORT]);
+        let received = Expr::concat([saddr(family), TCP_SPORT, TCP_DPORT]);
+        for (chain, hook, key, action) in [
+            ("output", Hook::BEFORE_CONNTRACK_OUT, sent, Reason::ConnectionPaused.drop()),
+            ("input", Hook::BEFORE_CONNTRACK_IN, received, Statement::NoTrack),
+        ] {
+            let rules = [rule![key.is(set("paused", family)), action]];
+            table.add_base_chain(&with_family(chain, family), hook, rules);
+        }
     }
     drops::add_chains(&mut table);
     table
 }
 
-/// Builds the table that tracks new datagrams of `flows` in [`DRAINING_ZONE`].
+/// Builds the table that tracks the responses to `flows` in [`DRAINING_ZONE`].
 pub fn build_draining_table(flows: &[SocketPair]) -> Table {
     let mut table = Table::default();
     for family in FAMILIES {
@@ -46,9 +53,10 @@ pub fn build_draining_table(flows: &[SocketPair]) -> Table {
         }
         if !elements.is_empty() {
             table.sets.push(Set { elements, ..declare("flows", family) });
-            let move_to_zone = raw(format!("ct zone set {DRAINING_ZONE}"));
-            let actions = [move_to_zone.clone(), move_to_zone];
-            add_chains(&mut table, "flows", family, [UDP_SPORT, UDP_DPORT], actions);
+            let key = Expr::concat([saddr(family), UDP_SPORT, UDP_DPORT]);
+            let rule =
+                rule![key.is(set("flows", family)), raw(format!("ct zone set {DRAINING_ZONE}"))];
+            table.add_base_chain(&with_family("input", family), Hook::BEFORE_CONNTRACK_IN, [rule]);
         }
     }
     table
@@ -57,23 +65,4 @@ pub fn build_draining_table(flows: &[SocketPair]) -> Table {
 /// Declares a set of flows, each with its remote address, remote port and local port.
 fn declare(name: &str, family: Family) -> Set {
     Set { timeout: Some(TIMEOUT), ..Set::of_addresses(name, family, &["inet_service"; 2]) }
-}
-
-/// Adds chains that act on the flows in the set `name`, before conntrack sees their packets.
-fn add_chains(
-    table: &mut Table,
-    name: &str,
-    family: Family,
-    [source_port, destination_port]: [Expr; 2],
-    [on_output, on_input]: [Statement; 2],
-) {
-    let sent = Expr::concat([daddr(family), destination_port.clone(), source_port.clone()]);
-    let received = Expr::concat([saddr(family), source_port, destination_port]);
-    for (chain, hook, key, action) in [
-        ("output", Hook::BEFORE_CONNTRACK_OUT, sent, on_output),
-        ("input", Hook::BEFORE_CONNTRACK_IN, received, on_input),
-    ] {
-        let rules = [rule![key.is(set(name, family)), action]];
-        table.add_base_chain(&with_family(chain, family), hook, rules);
-    }
 }

@@ -81,7 +81,7 @@ impl Flow {
             reply,
             has_seen_reply: self.has_seen_reply,
             mark: self.mark,
-            zone: 0,
+            ..ConntrackEntry::default()
         }
     }
 }

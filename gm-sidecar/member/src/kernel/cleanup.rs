@@ -4,7 +4,7 @@
 use super::KernelError;
 use crate::kernel::netfilter::nft::{FirewallError, remove_table};
 use crate::kernel::network;
-use crate::kernel::open_connections;
+use crate::kernel::open_connections::{self, Drain};
 use crds::member_config::NetworkConfig;
 use gm_firewall::layout::{FIREWALL_CHECK_TABLE, TableId};
 use gm_firewall::nft::{TableFamily, TableName};
@@ -14,7 +14,7 @@ pub async fn remove_kernel_state(
     member: &str,
     routing: &NetworkConfig,
     device: &str,
-) -> Result<(), KernelError> {
+) -> Result<Drain, KernelError> {
     network::remove_stale_routing(routing).await?;
     network::remove_stale_tun_device(device).await?;
     for table in TableId::ALL.into_iter().filter(|it| *it != TableId::Connections) {

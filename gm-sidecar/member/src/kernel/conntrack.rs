@@ -75,9 +75,18 @@ fn update_translations(kernel: &Kernel, old: Option<&Ruleset>, new: &Ruleset) ->
         return Ok(0);
     }
     take_over_udp_flows(kernel, new, changed.added_udp.clone());
-    let count = conntrack::delete_matching(|entry| changed.is_stale(entry))?;
-    if changed.removes_udp() {
-        udp_flows::hand_back(|entry| changed.returns_to_node(entry))?;
+    if changed.may_move_udp() {
+        udp_flows::restart(|entry| changed.has_moved(entry))?;
     }
-    Ok(count)
+    conntrack::delete_matching(|entry| changed.is_stale(entry))
+}
+
+/// Takes the UDP flows of a pod that joins over before the table of `new` Services is written. The
+/// pod has no entries for its earlier requests, so that table would drop their responses.
+pub(super) fn prepare_translations(kernel: &Kernel, new: &Ruleset) {
+    if new.rules.pod.step == InboundOnly
+        && let Some(changed) = ChangedServices::new(None, new)
+    {
+        take_over_udp_flows(kernel, new, changed.added_udp);
+    }
 }

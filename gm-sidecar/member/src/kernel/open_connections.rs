@@ -16,6 +16,8 @@ pub mod udp_flows;
 use std::collections::{BTreeMap, BTreeSet};
 use std::io;
 use std::net::{IpAddr, SocketAddr};
+use std::thread::JoinHandle;
+use std::time::Duration;
 
 use gm_firewall::layout::{PAUSED_CONNECTIONS_TABLE, TableId};
 use gm_firewall::nft::{
@@ -23,7 +25,9 @@ use gm_firewall::nft::{
 };
 use gm_firewall::rules::open_connections::build_pause_table;
 
-use crate::kernel::netfilter::conntrack_table::{ConntrackTable, SocketPair, TrackedFlow};
+use crate::kernel::netfilter::conntrack_table::{
+    ConntrackTable, DRAIN_SECONDS, SocketPair, TrackedFlow,
+};
 use crate::kernel::netfilter::has_table;
 use crate::kernel::netfilter::nft::{FirewallError, remove_table, replace_table};
 use crate::kernel::netfilter::set_elements::SetElementClient;
@@ -84,19 +88,51 @@ pub(crate) fn list_on_wire() -> io::Result<BTreeMap<SocketPair, u32>> {
 /// Undoes [`start_connection_tracking`] when the pod leaves its groups.
 ///
 /// A member pod applies Service DNAT in its own network namespace. Conntrack stays enabled there if
-/// an open TCP connection still relies on that DNAT.
-pub(crate) fn stop_connection_tracking(member: &str) -> Result<(), FirewallError> {
+/// an open TCP connection still relies on that DNAT, and for the last responses of UDP flows.
+pub(crate) fn stop_connection_tracking(member: &str) -> Result<Drain, FirewallError> {
     let name = TableId::Connections.name(member);
     let is_needed = || {
-        udp_flows::hand_back(|_| true)?;
+        udp_flows::restart(udp_flows::is_translated)?;
         let open = TcpSockets::list()?.open;
         let has_nat = !select_tracked(open.into_iter(), TrackedFlow::has_nat)?.is_empty();
         io::Result::Ok(has_nat || has_chained_flows(&name)?)
     };
-    if has_table(&name) && !is_needed().unwrap_or(true) {
-        remove_table(&name)?;
+    if !has_table(&name) || is_needed().unwrap_or(true) {
+        return Ok(Drain(None));
     }
-    Ok(())
+    if !udp_flows::is_draining().unwrap_or(false) {
+        return remove_table(&name).map(|()| Drain(None));
+    }
+    let firewall = TableId::Firewall.name(member);
+    // The thread inherits the network namespace.
+    let thread = std::thread::spawn(move || {
+        std::thread::sleep(Duration::from_secs(DRAIN_SECONDS.into()));
+        // The pod may have joined again.
+        if !has_table(&firewall)
+            && let Err(error) = remove_table(&name)
+        {
+            tracing::warn!(%error, "cannot turn conntrack off in a pod that has left");
+        }
+    });
+    Ok(Drain(Some(thread)))
+}
+
+/// The last part of a cleanup, which waits for responses. Dropping this waits for it.
+pub struct Drain(Option<JoinHandle<()>>);
+
+impl Drain {
+    /// Lets it finish by itself, in a process that keeps running.
+    pub fn detach(mut self) {
+        self.0 = None;
+    }
+}
+
+impl Drop for Drain {
+    fn drop(&mut self) {
+        if let Some(thread) = self.0.take() {
+            let _ = thread.join();
+        }
+    }
 }
 
 /// Returns the `connections` that have a matching entry in the pod's conntrack table.

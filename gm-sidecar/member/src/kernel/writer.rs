@@ -40,6 +40,9 @@ impl Backend for Writer {
         if changes.iter().filter(resets_counters).any(|change| !change.is_new) {
             self.read_statistics(member);
         }
+        if changes.iter().any(|change| change.table == TableId::Services && change.is_new) {
+            super::conntrack::prepare_translations(&self.kernel, desired);
+        }
         let starts_tracking = |it: &Change| it.table == TableId::Connections && it.is_new;
         let flow_addresses = std::sync::Arc::clone(&self.kernel.flow_addresses);
         let mut commit = || self.commit(&desired.rules, changes);

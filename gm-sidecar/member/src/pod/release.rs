@@ -102,7 +102,7 @@ async fn report_to_operator(pod_env: PodEnvironment) {
 /// probes.
 pub async fn run(pod_env: &PodEnvironment, mut shutdown: Shutdown) -> Result<(), PodError> {
     let removed = remove_kernel_state(MEMBER_NAME, &NetworkConfig::default(), TUN_NAME).await;
-    removed.map_err(RunError::from)?;
+    removed.map_err(RunError::from)?.detach();
     log_event!(&messages::POD_RELEASED);
     tokio::spawn(report_to_operator(pod_env.clone()));
     let report = Report {

@@ -16,7 +16,8 @@ use crate::kernel::netlink::receive;
 
 /// From `linux/netfilter/nfnetlink_conntrack.h`.
 const CTA_MARK_MASK: u16 = 21;
-const CTA_ZONE: u16 = 18;
+pub(super) const CTA_ZONE: u16 = 18;
+pub(super) const CTA_TUPLE_ZONE: u16 = 3;
 
 pub(super) fn parse_tuple(tuples: &[Tuple]) -> ConntrackTuple {
     let mut parsed = ConntrackTuple::default();
@@ -170,6 +171,7 @@ fn parse_entry(message: NetfilterMessage) -> Option<(ConntrackEntry, Vec<Tuple>)
         }
     }
     entry.original = parse_tuple(&key);
+    entry.is_draining = key.iter().any(|part| part.kind() == CTA_TUPLE_ZONE);
     Some((entry, key))
 }
 

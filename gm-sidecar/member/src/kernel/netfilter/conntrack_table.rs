@@ -5,16 +5,19 @@ use std::net::{IpAddr, SocketAddr};
 
 pub use gm_core::ip::flow::SocketPair;
 use gm_firewall::conntrack::{ConntrackEntry, ConntrackTuple};
-use netlink_packet_core::{DefaultNla, Emitable, NLA_F_NESTED, NLM_F_ACK, NLM_F_CREATE};
+use gm_firewall::layout::{DRAINING_ZONE, UNUSED_ZONES};
+use netlink_packet_core::{
+    DefaultNla, Emitable, NLA_F_NESTED, NLM_F_ACK, NLM_F_CREATE, NLM_F_EXCL,
+};
 use netlink_packet_netfilter::conntrack::{
     ConntrackAttribute as Attribute, ConntrackMessage, IPTuple, ProtoInfo, ProtoInfoTCP,
     ProtoTuple, Protocol, Status, Tuple,
 };
-use netlink_packet_netfilter::{NetfilterMessage, NetfilterMessageInner};
+use netlink_packet_netfilter::{NetfilterHeader, NetfilterMessage, NetfilterMessageInner};
 use netlink_sys::Socket;
 
-use super::conntrack::{for_each_in, parse_tuple, to_netfilter_family};
-use crate::kernel::netlink::receive;
+use super::conntrack::{CTA_TUPLE_ZONE, CTA_ZONE, for_each_in, parse_tuple, to_netfilter_family};
+use crate::kernel::netlink::{self, receive};
 
 // Conntrack constants from `linux/netfilter/nfnetlink_conntrack.h` and `nf_conntrack_tcp.h`.
 const CTA_NAT_SRC: u16 = 6;
@@ -31,10 +34,24 @@ const TCP_CONNTRACK_TIME_WAIT: u8 = 7;
 const TCP_CONNTRACK_CLOSE: u8 = 8;
 const IP_CT_TCP_FLAG_BE_LIBERAL: u8 = 0x08;
 
+const ESTABLISHED: Status = Status::Confirmed.union(Status::SeenReply).union(Status::Assured);
+
 // The kernel's default timeouts.
 const ESTABLISHED_TIMEOUT_SECONDS: u32 = 5 * 24 * 3600;
 /// For UDP streams and closing TCP connections.
 const SHORT_TIMEOUT_SECONDS: u32 = 120;
+
+/// Time for which a temporary entry lasts, whatever packets match it.
+pub(crate) const DRAIN_SECONDS: u32 = 5;
+
+/// The packets that match a temporary entry. It can stand beside another one of the same flow.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(crate) enum Matches {
+    Requests,
+    Responses,
+    /// Those that a rule has put into [`DRAINING_ZONE`].
+    Zone,
+}
 
 fn encode(pair: SocketPair, protocol: Protocol) -> Vec<Tuple> {
     vec![
@@ -173,6 +190,18 @@ impl ConntrackTable {
         self.request(ConntrackMessage::Delete, connection, Vec::new(), 0).map(drop)
     }
 
+    /// Removes two entries with one system call, so that a packet hardly ever finds only one.
+    pub(crate) fn remove_both(&self, flows: [SocketPair; 2]) -> io::Result<()> {
+        let encode_removal = |flow: SocketPair| {
+            let header = NetfilterHeader::new(to_netfilter_family(flow.source.ip()), 0, 0);
+            let key = vec![Attribute::CtaTupleOrig(encode(flow, self.protocol))];
+            netlink::encode(NetfilterMessage::new(header, ConntrackMessage::Delete(key)), NLM_F_ACK)
+        };
+        self.socket.send(&flows.map(encode_removal).concat(), 0)?;
+        let [first, second] = [(); 2].map(|()| self.receive_entry());
+        first.and(second).map(drop)
+    }
+
     /// Disables conntrack's TCP sequence number checks for `connection`, if it is tracked.
     pub(crate) fn disable_window_check(&self, connection: SocketPair) -> io::Result<()> {
         self.request(
@@ -199,6 +228,41 @@ impl ConntrackTable {
         self.create(entry.original, entry.translated, entry.tcp_state, Some(entry.mark))
     }
 
+    /// Inserts a UDP entry that ends after [`DRAIN_SECONDS`].
+    pub(crate) fn insert_temporary(
+        &self,
+        original: SocketPair,
+        translated: SocketPair,
+        mark: u32,
+        matches: Matches,
+    ) -> io::Result<()> {
+        let zone = |kind, zone: u16| DefaultNla::new(kind, zone.to_be_bytes().into());
+        let mut requests = encode(original, self.protocol);
+        let mut responses = encode(original.reversed(), self.protocol);
+        let mut attributes = vec![
+            Attribute::CtaStatus(ESTABLISHED | Status::FixedTimeout),
+            Attribute::CtaTimeout(DRAIN_SECONDS),
+            Attribute::CtaMark(mark),
+        ];
+        let unused = UNUSED_ZONES[usize::from(original != translated)];
+        let unused = Tuple::Other(zone(CTA_TUPLE_ZONE, unused));
+        match matches {
+            Matches::Requests => responses.push(unused),
+            Matches::Responses => requests.push(unused),
+            Matches::Zone => attributes.push(Attribute::Other(zone(CTA_ZONE, DRAINING_ZONE))),
+        }
+        attributes.extend([Attribute::CtaTupleOrig(requests), Attribute::CtaTupleReply(responses)]);
+        attributes.extend(build_nat_attributes(original, translated));
+        let family = to_netfilter_family(original.source.ip());
+        super::send(
+            &self.socket,
+            family,
+            ConntrackMessage::New(attributes),
+            NLM_F_ACK | NLM_F_CREATE | NLM_F_EXCL,
+        )?;
+        receive::<NetfilterMessage>(&self.socket, drop)
+    }
+
     fn create(
         &self,
         original: SocketPair,
@@ -208,7 +272,7 @@ impl ConntrackTable {
     ) -> io::Result<()> {
         let mut attributes = vec![
             Attribute::CtaTupleReply(encode(original.reversed(), self.protocol)),
-            Attribute::CtaStatus(Status::Confirmed | Status::SeenReply | Status::Assured),
+            Attribute::CtaStatus(ESTABLISHED),
             Attribute::CtaTimeout(match tcp_state {
                 Some(TCP_CONNTRACK_ESTABLISHED) => ESTABLISHED_TIMEOUT_SECONDS,
                 _ => SHORT_TIMEOUT_SECONDS,
@@ -216,10 +280,7 @@ impl ConntrackTable {
         ];
         attributes.extend(mark.map(Attribute::CtaMark));
         attributes.extend(tcp_state.map(|it| build_tcp_be_liberal_attribute(Some(it))));
-        if translated != original {
-            attributes.push(build_nat_attribute(CTA_NAT_SRC, translated.source));
-            attributes.push(build_nat_attribute(CTA_NAT_DST, translated.destination));
-        }
+        attributes.extend(build_nat_attributes(original, translated));
         self.request(ConntrackMessage::New, original, attributes, NLM_F_CREATE).map(drop)
     }
 
@@ -237,6 +298,10 @@ impl ConntrackTable {
             message(attributes),
             NLM_F_ACK | flags,
         )?;
+        self.receive_entry()
+    }
+
+    fn receive_entry(&self) -> io::Result<Option<TrackedFlow>> {
         let mut entry = None;
         let result = receive(&self.socket, |response: NetfilterMessage| {
             if let NetfilterMessageInner::Conntrack(ConntrackMessage::New(attributes)) =
@@ -261,6 +326,16 @@ fn build_tcp_be_liberal_attribute(state: Option<u8>) -> Attribute {
         vec![flags(CTA_PROTOINFO_TCP_FLAGS_ORIGINAL), flags(CTA_PROTOINFO_TCP_FLAGS_REPLY)];
     fields.extend(state.map(ProtoInfoTCP::State));
     Attribute::CtaProtoInfo(vec![ProtoInfo::TCP(fields)])
+}
+
+fn build_nat_attributes(original: SocketPair, translated: SocketPair) -> Vec<Attribute> {
+    if translated == original {
+        return Vec::new();
+    }
+    vec![
+        build_nat_attribute(CTA_NAT_SRC, translated.source),
+        build_nat_attribute(CTA_NAT_DST, translated.destination),
+    ]
 }
 
 fn build_nat_attribute(kind: u16, to: SocketAddr) -> Attribute {

@@ -55,17 +55,30 @@ fn exchange(connections: &[(TcpStream, TcpStream)], bytes: usize) {
     }
 }
 
-/// Sends a datagram to `service` and back. Returns the server that got it, and the source it saw.
-fn echo(client: &UdpSocket, service: SocketAddr, servers: &[UdpSocket; 2]) -> (usize, SocketAddr) {
+/// Sends a datagram to `service`. Returns the server that got it, and the source it saw.
+fn ask(client: &UdpSocket, service: SocketAddr, servers: &[UdpSocket; 2]) -> (usize, SocketAddr) {
     client.send_to(b"?", service).expect("sent");
     let mut ready = servers.each_ref().map(|it| PollFd::new(it.as_fd(), PollFlags::POLLIN));
     assert_eq!(poll(&mut ready, 30_000_u16), Ok(1));
     let index = usize::from(ready[1].any() == Some(true));
-    let (_, source) = servers[index].recv_from(&mut [0]).expect("received");
-    servers[index].send_to(b"!", source).expect("sent");
+    (index, servers[index].recv_from(&mut [0]).expect("received").1)
+}
+
+fn respond(
+    client: &UdpSocket,
+    service: SocketAddr,
+    servers: &[UdpSocket; 2],
+    path: (usize, SocketAddr),
+) {
+    servers[path.0].send_to(b"!", path.1).expect("sent");
     client.set_read_timeout(Some(Duration::from_secs(30))).expect("set");
     assert_eq!(client.recv_from(&mut [0]).expect("an echo").1, service);
-    (index, source)
+}
+
+fn echo(client: &UdpSocket, service: SocketAddr, servers: &[UdpSocket; 2]) -> (usize, SocketAddr) {
+    let path = ask(client, service, servers);
+    respond(client, service, servers, path);
+    path
 }
 
 fn join_and_leave((clients, servers, length, service): Addresses) {
@@ -164,8 +177,14 @@ fn join_and_leave((clients, servers, length, service): Addresses) {
     nft("delete table inet encrypted");
 
     client.enter();
+    let unanswered = flows.each_ref().map(|flow| ask(flow, service, &echoes));
     nft(&format!("delete table {header} proxy; delete table inet no_new"));
     stop_connection_tracking("pod").expect("released");
+    // These requests were sent before, and new ones go through the node.
+    for (flow, path) in flows.iter().zip(unanswered) {
+        respond(flow, service, &echoes, path);
+        echo(flow, service, &echoes);
+    }
     exchange(&connections, 1);
     for (client, _) in connections {
         reset(client);

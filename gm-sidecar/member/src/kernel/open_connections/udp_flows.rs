@@ -1,9 +1,11 @@
 //! Moves UDP flows between the Service translation of the node and that of the pod.
+//!
+//! Responses to earlier requests can arrive for seconds afterwards, from the address that the flow
+//! had before. So the old entry gives way to one that only responses match, and that soon expires.
 
 use std::collections::BTreeSet;
 use std::io;
 use std::net::{IpAddr, SocketAddr};
-use std::time::Duration;
 
 use gm_core::ip::protocol;
 use gm_firewall::conntrack::ConntrackEntry;
@@ -11,16 +13,22 @@ use gm_firewall::layout::{DRAINING_FLOWS_TABLE, DRAINING_ZONE};
 use gm_firewall::nft::TableName;
 use gm_firewall::rules::open_connections::build_draining_table;
 
-use crate::kernel::netfilter::conntrack::{self};
-use crate::kernel::netfilter::conntrack_table::{ConntrackTable, SocketPair, TrackedFlow};
+use crate::kernel::netfilter::conntrack;
+use crate::kernel::netfilter::conntrack_table::{ConntrackTable, Matches, SocketPair};
 use crate::kernel::netfilter::nft::{remove_table, replace_table};
 
-/// Time for the responses that are on their way. Other changes wait for it.
-const DRAIN_TIME: Duration = Duration::from_millis(250);
-const MAX_INSERT_ATTEMPTS: usize = 3;
+/// Number of flows that move together. Their temporary entries must outlast the move.
+const MAX_MOVED_FLOWS: usize = 1024;
 
-/// Moves the DNAT entries of UDP flows to `services` from the node's conntrack table to the pod's,
-/// once the pod translates these Services itself. Call this in the pod's network namespace.
+/// A flow as the pod has tracked it so far.
+struct OldEntry {
+    original: SocketPair,
+    translated: SocketPair,
+    mark: u32,
+}
+
+/// Moves the DNAT entries of UDP flows to `services` from the node's conntrack table to the pod's.
+/// Call this in the pod's network namespace.
 ///
 /// The flows keep their endpoints. An entry that stayed on the node would make the node change the
 /// flow's source port, and would translate the unencrypted responses to encrypted datagrams.
@@ -30,23 +38,33 @@ pub fn take_over(
     services: &BTreeSet<SocketAddr>,
 ) -> io::Result<()> {
     let pod = ConntrackTable::udp()?;
-    let is_own = |it: &SocketPair| addresses.contains(&it.source.ip());
-    let flows = node.find(is_translated)?.into_iter();
-    for flow in flows.filter(|it| is_own(it) && services.contains(&it.destination)) {
-        // The pod cannot imitate a flow that the node masquerades.
-        let Some(TrackedFlow { translated, .. }) =
-            node.get(flow)?.filter(|it| is_own(&it.translated))
-        else {
-            continue;
-        };
-        // An insert fails if a datagram has just created another entry.
-        for _ in 0..MAX_INSERT_ATTEMPTS {
-            pod.remove(flow)?;
-            if pod.insert(flow, translated).is_ok() {
-                break;
+    let is_own = |flow: &SocketPair| addresses.contains(&flow.source.ip());
+    let mut flows = node.find(is_translated)?;
+    flows.retain(|flow| is_own(flow) && services.contains(&flow.destination));
+    for chunk in flows.chunks(MAX_MOVED_FLOWS) {
+        let mut old = Vec::new();
+        let mut targets = Vec::new();
+        for &flow in chunk {
+            // The pod cannot imitate a flow that the node masquerades.
+            let Some(on_node) = node.get(flow)?.filter(|entry| is_own(&entry.translated)) else {
+                continue;
+            };
+            // Without this, the node would change the source port while it has the old entry.
+            let _ =
+                node.insert_temporary(on_node.translated, on_node.translated, 0, Matches::Requests);
+            let mark = pod.get(flow)?.map_or(0, |entry| entry.mark);
+            old.push(OldEntry { original: flow, translated: flow, mark });
+            targets.push(on_node.translated);
+        }
+        // If a datagram has just created another entry, that one stays, so that it gets its response.
+        drain(&pod, &old, |index| drop(pod.insert(old[index].original, targets[index])))?;
+        for (OldEntry { original, .. }, translated) in old.iter().zip(targets) {
+            if pod.get(*original)?.is_some_and(|entry| entry.translated == translated) {
+                stop_translating(node, *original, translated)?;
+            } else {
+                node.remove(translated)?;
             }
         }
-        stop_translating(node, flow, translated)?;
     }
     Ok(())
 }
@@ -70,60 +88,91 @@ fn stop_translating(
     flow: SocketPair,
     translated: SocketPair,
 ) -> io::Result<()> {
-    node.remove(flow)?;
-    node.remove(translated)?;
+    node.remove_both([translated, flow])?;
+    // A request between the two would have left an entry with another source port.
+    if node.get(translated)?.is_some_and(|entry| entry.translated != entry.original) {
+        node.remove(translated)?;
+    }
     let _ = node.insert(translated, translated);
     Ok(())
 }
 
-/// Returns the selected flows to the node. Their entries in the pod must go, because each pins its
-/// flow to one endpoint, and nothing will delete it when that endpoint goes away.
-pub(crate) fn hand_back(is_selected: impl Fn(&ConntrackEntry) -> bool) -> io::Result<()> {
-    hand_back_after(is_selected, || std::thread::sleep(DRAIN_TIME))
+/// Has the next request of each selected flow start a new one. The old entries must go, because
+/// each pins its flow to the node or to one endpoint.
+pub(crate) fn restart(is_selected: impl Fn(&ConntrackEntry) -> bool) -> io::Result<()> {
+    let pod = ConntrackTable::udp()?;
+    for chunk in pod.find(|entry| is_current(entry) && is_selected(entry))?.chunks(MAX_MOVED_FLOWS)
+    {
+        let mut old = Vec::new();
+        for &original in chunk {
+            let entry = pod.get(original)?;
+            old.extend(entry.map(|entry| OldEntry {
+                original,
+                translated: entry.translated,
+                mark: entry.mark,
+            }));
+        }
+        drain(&pod, &old, drop)?;
+    }
+    Ok(())
 }
 
-/// While `drain` runs, new datagrams get entries in another zone, and the old entries still
-/// translate the responses to earlier ones. Untracked responses would not pass `outsiders: Deny`
-/// or the pod's own firewall.
-fn hand_back_after(
-    is_selected: impl Fn(&ConntrackEntry) -> bool,
-    drain: impl FnOnce(),
-) -> io::Result<()> {
-    let is_pinned = |it: &ConntrackEntry| is_translated(it) && is_selected(it);
-    let pod = ConntrackTable::udp()?;
-    let flows = pod.find(is_pinned)?;
-    if flows.is_empty() {
+/// Replaces the entries by ones that only responses match. Calls `replace` with the index of each
+/// as soon as it is gone.
+///
+/// The kernel cannot replace an entry at once, so the responses meanwhile match a copy in another
+/// zone. Untracked ones would not pass `outsiders: Deny` or the pod's own firewall.
+fn drain(pod: &ConntrackTable, old: &[OldEntry], mut replace: impl FnMut(usize)) -> io::Result<()> {
+    if old.is_empty() {
         return Ok(());
     }
+    let insert = |entry: &OldEntry, matches| {
+        pod.insert_temporary(entry.original, entry.translated, entry.mark, matches)
+    };
+    let copied = old.iter().filter(|entry| insert(entry, Matches::Zone).is_ok());
+    let copied: Vec<_> = copied.map(|entry| entry.translated).collect();
     let table = TableName::inet(DRAINING_FLOWS_TABLE);
-    match replace_table(&table, &build_draining_table(&flows)) {
-        Ok(()) => drain(),
-        Err(error) => tracing::debug!(%error, "cannot drain the pod's UDP flows"),
+    if let Err(error) = replace_table(&table, &build_draining_table(&copied)) {
+        tracing::debug!(%error, "cannot drain the pod's UDP flows");
     }
-    let replaced = conntrack::delete_matching(is_pinned).and_then(|_| {
-        let active = pod.find(|it| it.zone == DRAINING_ZONE && !is_translated(it))?;
-        active.into_iter().try_for_each(|it| pod.insert(it, it))
+    let replaced = old.iter().enumerate().try_for_each(|(index, entry)| {
+        pod.remove(entry.original)?;
+        replace(index);
+        // This fails on a kernel without zones, and if the flow has started again as it was.
+        let _ = insert(entry, Matches::Responses);
+        io::Result::Ok(())
     });
     remove_table(&table).map_err(io::Error::other)?;
-    conntrack::delete_matching(|it| it.zone == DRAINING_ZONE)?;
+    conntrack::delete_matching(|entry| entry.zone == DRAINING_ZONE)?;
     replaced
+}
+
+/// Returns whether the pod still translates the responses of a flow that has moved.
+pub(super) fn is_draining() -> io::Result<bool> {
+    Ok(!ConntrackTable::udp()?.find(|entry| entry.is_draining)?.is_empty())
 }
 
 /// Returns whether the pod tracks a flow to one of `services` that it has not translated.
 pub(crate) fn has_untranslated(services: &BTreeSet<SocketAddr>) -> io::Result<bool> {
-    let flows = ConntrackTable::udp()?.find(|it| !is_translated(it))?;
+    let flows = ConntrackTable::udp()?.find(|entry| is_current(entry) && !is_translated(entry))?;
     let mut ends = flows.iter().flat_map(|it| [it.source, it.destination]);
     Ok(ends.any(|it| services.contains(&it)))
 }
 
-fn is_translated(entry: &ConntrackEntry) -> bool {
-    entry.original.protocol == Some(protocol::UDP)
+fn is_current(entry: &ConntrackEntry) -> bool {
+    entry.zone == 0 && !entry.is_draining
+}
+
+pub(super) fn is_translated(entry: &ConntrackEntry) -> bool {
+    is_current(entry)
+        && entry.original.protocol == Some(protocol::UDP)
         && entry.original.destination != entry.reply.source
 }
 
 #[cfg(test)]
 mod tests {
     use std::net::UdpSocket;
+    use std::time::Duration;
 
     use super::*;
     use crate::test_support::test_netns::{in_new_netns, nft};
@@ -131,7 +180,7 @@ mod tests {
 
     #[test]
     #[ignore = "needs root"]
-    fn no_response_is_lost_while_a_flow_returns_to_the_node() {
+    fn no_response_is_lost_while_or_after_a_flow_returns_to_the_node() {
         in_new_netns(|| {
             let pod = TestPod::start(&[]);
             let bind = |address| {
@@ -156,22 +205,23 @@ mod tests {
                 ip daddr 10.96.0.7 dnat to 10.1.0.2; }; }");
             let from = request(&endpoint);
             nft("flush chain ip services c");
-            let mut unanswered = None;
             nft(
                 "table ip own { chain c { type filter hook input priority 0; ct state != established drop; }; }",
             );
-            hand_back_after(
-                |_| true,
-                || {
-                    respond(&node, request(&node));
-                    respond(&endpoint, from);
-                    unanswered = Some(request(&node));
-                },
-            )
-            .expect("handed back");
-            respond(&node, unanswered.expect("drained"));
+            let table = ConntrackTable::udp().expect("opened");
+            let original = table.find(is_translated).expect("listed")[0];
+            let translated = table.get(original).expect("read").expect("an entry").translated;
+            let mut unanswered = None;
+            let without_entry = |_| {
+                respond(&endpoint, from);
+                unanswered = Some(request(&node));
+            };
+            drain(&table, &[OldEntry { original, translated, mark: 0 }], without_entry)
+                .expect("drained");
+            respond(&endpoint, from);
+            respond(&node, unanswered.expect("replaced"));
             respond(&node, request(&node));
-            conntrack::for_each(|it| assert_eq!(it.zone, 0)).expect("listed");
+            conntrack::for_each(|entry| assert_eq!(entry.zone, 0)).expect("listed");
         });
     }
 }
