@@ -6,6 +6,8 @@
 //!
 //! The maps are in the table that outlives the membership, like the connections themselves.
 
+use std::ops::RangeInclusive;
+
 use gm_core::ip::Family;
 
 use super::Rules;
@@ -24,8 +26,9 @@ const PROTOCOLS: [Symbol; 2] = [TCP, UDP];
 const DRAWS_PER_LEVEL: u32 = 6;
 /// Maximum number of connections for each IP version, including those closed within five minutes.
 const MAX_FLOWS: usize = 262_144;
-/// Source ports below the ephemeral range, so that no direct connection has the same ports.
-const SOURCE_PORTS: &str = "1024-32767";
+/// Source ports below the ephemeral range, so that no direct connection has the same ports. They
+/// start above the member's own, whose datagrams the firewall keeps from applications.
+const SOURCE_PORTS: RangeInclusive<u16> = crds::pod::HELLO_PORT + 1..=32_767;
 
 /// Adds the maps and chains of the Services table that pick the endpoint.
 pub(super) fn add_pick(table: &mut Table, rules: &Rules) {
@@ -118,7 +121,8 @@ pub(super) fn add_translation(table: &mut Table, rules: &Rules) {
         let family = Family::from_address(*address);
         let (ip, _) = family_keywords(family);
         let address = if address.is_ipv6() { format!("[{address}]") } else { address.to_string() };
-        let snat = raw(format!("snat {ip} to {address}:{SOURCE_PORTS} fully-random"));
+        let (first, last) = SOURCE_PORTS.into_inner();
+        let snat = raw(format!("snat {ip} to {address}:{first}-{last} fully-random"));
         sources.push(rule![
             is_chained(),
             is_family(family),
