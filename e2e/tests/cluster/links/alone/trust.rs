@@ -165,8 +165,8 @@ fn foreign_names_and_endpoints_and_large_responses_are_refused() {
     let before = west.kubectl(OPERATOR_NAMESPACE, restarts);
     for (count, message) in [
         (5_400_000, "more than 8388608 bytes\""),
-        (130_000, "declares other `networks`"),
         (2_700_000, "131072 values"),
+        (130_000, "declares other `networks`"),
     ] {
         respond(&json!({ "networks": vec![""; count] }));
         west.wait_for_link(message);
