@@ -142,6 +142,13 @@ impl World {
             63 => self.rebuild(one),
             64..72 => self.add_link(one, other, true),
             72..76 => self.add_namesake(one, other),
+            76 if path.is_locked => {
+                if let Some(mut entry) = site.entry(other).cloned() {
+                    cx.record("a site mistypes the other's network", detail);
+                    entry.networks = vec![first_network(9)];
+                    site.set_entry(other, Some(entry));
+                }
+            }
             _ => {}
         }
     }
@@ -214,6 +221,13 @@ impl World {
 
     fn rebuild(&mut self, number: usize) {
         self.cx.record("a cluster is rebuilt from Git", NAMES[number]);
+        // A new cluster has only what Git says, so that must be right.
+        for (one, other) in PAIRS.into_iter().flat_map(|(a, b)| [(a, b), (b, a)]) {
+            if let Some(mut entry) = self.sites[one].entry(other).cloned() {
+                entry.networks = self.describe(other).networks;
+                self.sites[one].set_entry(other, Some(entry));
+            }
+        }
         self.sites[number] = Site::new(number, Some(&self.sites[number].group), &mut self.cx);
         for other in (0..NAMES.len()).filter(|other| *other != number) {
             let path = &mut self.paths[pair_of(number, other)];
@@ -235,7 +249,7 @@ impl World {
     fn tick(&mut self) -> Result<(), Violation> {
         self.cx.now += Duration::from_secs(1);
         let now = self.cx.elapsed().as_secs();
-        for number in 0..NAMES.len() {
+        for (number, name) in NAMES.into_iter().enumerate() {
             let has_keys = [0, 1, 2].map(|other| self.has_keys(number, other));
             let (site, cx) = (&mut self.sites[number], &mut self.cx);
             if site.down_until > now {
@@ -252,7 +266,7 @@ impl World {
             site.reconcile(cx);
             for other in (0..3).filter(|other| describe(site, *other) != before[*other]) {
                 let state = describe(site, other);
-                cx.trace(format_args!("{} to {}: {state:?}", NAMES[number], NAMES[other]));
+                cx.trace(format_args!("{name} to {}: {state:?}", NAMES[other]));
             }
         }
         for (one, other) in PAIRS.into_iter().flat_map(|(a, b)| [(a, b), (b, a)]) {

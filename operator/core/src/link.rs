@@ -183,3 +183,10 @@ pub fn list_connections(member: &GroupMember, group: &GetVpnGroup) -> Vec<String
     };
     sorted_unique(edges.map(describe))
 }
+
+/// Returns whether a site already requires encryption but lacks the keys, as after a rebuild.
+pub fn is_recovering(progress: &LinkProgress, reason: &str) -> bool {
+    progress.step == Some(MigrationStep::Bidirectional)
+        && !progress.is_ready
+        && [REASON_MIGRATING, REASON_KEYS_MISSING, REASON_REBUILT].contains(&reason)
+}

@@ -87,6 +87,10 @@ impl End {
         let cluster = select_cluster(arguments, context)?;
         let connection = connect_to_operator(&cluster, Some(context)).await?;
         let found = connection.namespaced_api().get_opt(name).await;
+        if found.is_err() && super::lacks_resource_definitions(&connection).await {
+            let error = ClusterError::NotInstalled(connection.server.clone());
+            return Err(ClusterError::InCluster(context.to_owned(), Box::new(error)));
+        }
         let operation = format!("read the group of {context}");
         let group = found.map_err(ClusterError::wrap_api_error(operation))?;
         let group = group.ok_or_else(|| {

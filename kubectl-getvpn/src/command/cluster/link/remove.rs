@@ -55,7 +55,8 @@ pub(super) async fn run(
     if ends.is_empty() {
         let names =
             join(identity::list_entries(&first.group).map(|link| format!("`{}`", link.name)), ", ");
-        let mut problem = format!("it has no link to `{}`", pair.second);
+        let mut problem =
+            format!("it has no link to `{}`, so there is none to remove", pair.second);
         if !names.is_empty() {
             problem += &format!("; its links have the site names {names}");
         }

@@ -3,12 +3,13 @@
 use std::collections::BTreeSet;
 
 use crds::policy::Rule;
-use crds::v1alpha1::{Link, LinkEncryption, LinkStatus, Site};
+use crds::v1alpha1::{Cidr, Link, LinkEncryption, LinkStatus, Site};
+use ipnet::IpNet;
 use kube::ResourceExt;
 
 use super::{Planner, list_accepted};
 use crate::link::validation::{LocalAddresses, check_group, check_link};
-use crate::link::{self, site_state::SiteState};
+use crate::link::{self, site_state::MAX_NETWORKS, site_state::SiteState};
 use crate::pods::node_context::pod_location_for_node;
 use crate::resources::group_sharing::GroupKey;
 use crate::resources::host;
@@ -21,8 +22,8 @@ pub(super) struct Adoption {
 }
 
 impl Planner<'_> {
-    /// Once members know the link, its networks change only if both sites agree, or if this one
-    /// requires encryption.
+    /// Once members know the link, its networks change only if both sites agree. If this one
+    /// requires encryption, it can add networks by itself.
     pub(super) fn adopt(
         &self,
         link: &mut LinkStatus,
@@ -40,10 +41,18 @@ impl Planner<'_> {
             .and_then(|()| self.check_rules(link))
             .and_then(|()| check_agreement(site, declared, state))
             .err();
-        if is_required || (refusal.is_none() && state.is_some()) || link.progress.step.is_none() {
-            link.site = site.clone()
+        if (refusal.is_none() && state.is_some()) || link.progress.step.is_none() {
+            link.site = site.clone();
+        } else if is_required {
+            // A mistyped network must not leave the real one unencrypted.
+            link.site.networks = merge(&link.site.networks, &site.networks);
+            link.link.networks = merge(&networks, &declared.networks);
+            if self.check(link, &link.site, &link.link).is_err() {
+                link.site = site.clone();
+                link.link = declared.clone();
+            }
         } else {
-            link.link.networks = networks
+            link.link.networks = networks;
         }
         Adoption { refusal, is_required }
     }
@@ -87,6 +96,17 @@ impl Planner<'_> {
         }
         Err("links need a group with a rule `between: Members`".to_owned())
     }
+}
+
+/// Returns `declared`, with the networks of `old` that it lacks, as far as a status has room.
+fn merge(old: &[Cidr], declared: &[Cidr]) -> Vec<Cidr> {
+    let is_in = |outer: &[Cidr], inner: &Cidr| {
+        let outer = host::parse_networks(outer);
+        inner.0.parse::<IpNet>().is_ok_and(|inner| outer.iter().any(|outer| outer.contains(&inner)))
+    };
+    let dropped: Vec<_> = old.iter().filter(|network| !is_in(declared, network)).cloned().collect();
+    let added = declared.iter().filter(|network| !is_in(&dropped, network));
+    added.chain(&dropped).take(MAX_NETWORKS).cloned().collect()
 }
 
 fn check_agreement(site: &Site, declared: &Link, state: Option<&SiteState>) -> Result<(), String> {

@@ -142,7 +142,9 @@ pub(in crate::cluster) fn build_feed(view: &View<'_>, group: &GetVpnGroup) -> Fe
         let is_answering = contact.is_some_and(|contact| contact.failure.is_none());
         let is_usable = is_answering
             && contact.is_some_and(|contact| contact.is_routed != Some(false))
-            && link.path_failure.is_none();
+            && link.path_failure.is_none()
+            && !link::is_recovering(&link.progress, &link.reason)
+            && !remote.is_some_and(|remote| link::is_recovering(&remote.progress, &remote.reason));
         let list = if is_usable { &mut feed.endpoints.current } else { &mut feed.endpoints.stale };
         match remote {
             _ if step < Bidirectional => {}

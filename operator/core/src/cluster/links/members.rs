@@ -174,6 +174,14 @@ impl<'a> Members<'a> {
             })
         };
         if let Some(pairs) = lost {
+            if self
+                .remote
+                .is_some_and(|remote| link::is_recovering(&remote.progress, &remote.reason))
+            {
+                let message =
+                    format!("{pairs}. `{}` waits for the link's keys", self.link.link.name);
+                return Some((REASON_PROBES_LOST, message));
+            }
             let message = format!(
                 "{pairs}. Allow UDP port 4500 between the pod networks, and keep the nodes from masquerading traffic to {}. Node agents do that unless the network plugin uses eBPF; otherwise set `nonMasqueradeCIDRs`, or your plugin's equivalent",
                 join(&self.scope.remote, ", ")
