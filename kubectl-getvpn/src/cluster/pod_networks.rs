@@ -160,3 +160,55 @@ fn parse_flags(pods: &Value) -> Vec<IpNet> {
     let mut words = arguments.filter_map(Value::as_str).flat_map(str::split_whitespace);
     parse_list(words.find_map(|word| word.strip_prefix("--cluster-cidr=")))
 }
+
+#[cfg(test)]
+mod tests {
+    use serde_json::json;
+
+    use super::*;
+
+    fn assert_networks(parse: Parser, object: &Value, expected: &str) {
+        assert_eq!(join(parse(object), ","), expected, "{object}");
+    }
+
+    #[test]
+    fn calico_pools_count_only_if_pods_use_them() {
+        let pools = json!({ "items": [
+            { "spec": { "cidr": "10.1.0.0/16" } },
+            { "spec": { "cidr": "fd00::/56", "allowedUses": ["Workload", "Tunnel"] } },
+            { "spec": { "cidr": "10.2.0.0/16", "disabled": true } },
+            { "spec": { "cidr": "10.3.0.0/24", "allowedUses": ["LoadBalancer"] } },
+        ] });
+        assert_networks(parse_calico, &pools, "10.1.0.0/16,fd00::/56");
+    }
+
+    #[test]
+    fn cilium_pools_count_only_if_it_assigns_the_addresses() {
+        let mut config_map = json!({ "data": {
+            "ipam": "cluster-pool",
+            "enable-ipv6": "false",
+            "cluster-pool-ipv4-cidr": "10.1.0.0/16 10.4.0.0/14",
+            "cluster-pool-ipv6-cidr": "fd00::/104",
+        } });
+        assert_networks(parse_cilium, &config_map, "10.1.0.0/16,10.4.0.0/14");
+        config_map["data"]["ipam"] = json!("kubernetes");
+        assert_networks(parse_cilium, &config_map, "");
+    }
+
+    #[test]
+    fn each_installer_names_the_networks_in_its_own_place() {
+        let both = "10.4.0.0/14,fd00::/56";
+        let entries = json!([{ "cidr": "10.4.0.0/14" }, { "cidr": "fd00::/56" }]);
+        assert_networks(parse_openshift, &json!({ "status": { "clusterNetwork": entries } }), both);
+        let file = format!("networking:\n  podSubnet: {both}\n  serviceSubnet: 10.96.0.0/12\n");
+        assert_networks(parse_kubeadm, &json!({ "data": { "ClusterConfiguration": file } }), both);
+        let file = format!("clusterCIDR: {both}\nmode: ''\n");
+        assert_networks(parse_kube_proxy, &json!({ "data": { "config.conf": file } }), both);
+        let script = format!("exec kube-proxy --v=2 --cluster-cidr={both} 1>>/var/log/out");
+        let pod = json!({ "spec": { "containers": [{ "command": ["/bin/sh", "-c", script] }] } });
+        assert_networks(parse_flags, &json!({ "items": [pod] }), both);
+        for (_, _, parse) in SOURCES {
+            assert_networks(parse, &Value::Null, "");
+        }
+    }
+}
