@@ -227,7 +227,7 @@ mod alone {
         for command in
             ["label pod spare app.kubernetes.io/part-of=server --overwrite", "delete pod server"]
         {
-            protected.namespace.kubectl(&Vec::from_iter(command.split(' '))).expect(command);
+            protected.namespace.kubectl(&command.split(' ').collect::<Vec<_>>()).expect(command);
         }
         protected.wait_for_old_socket();
     }

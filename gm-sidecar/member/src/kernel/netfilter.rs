@@ -43,13 +43,26 @@ pub fn connect() -> io::Result<Socket> {
 
 /// Returns whether the table exists. Also returns true if the query fails.
 pub(crate) fn has_table(table: &TableName) -> bool {
-    let result = connect().and_then(|socket| {
-        let attributes = vec![TableAttribute::Name(table.name.clone())];
-        let request = NfTablesMessage::GetTable(TableMessage { attributes });
-        send(&socket, to_protocol_family(table.family), request, NLM_F_ACK)?;
-        netlink::receive::<NetfilterMessage>(&socket, drop)
-    });
-    !result.is_err_and(|error| error.kind() == io::ErrorKind::NotFound)
+    !read_table_handle(table).is_err_and(|error| error.kind() == io::ErrorKind::NotFound)
+}
+
+/// Returns a number that changes when the table is created again.
+pub(crate) fn read_table_handle(table: &TableName) -> io::Result<u64> {
+    let socket = connect()?;
+    let attributes = vec![TableAttribute::Name(table.name.clone())];
+    let request = NfTablesMessage::GetTable(TableMessage { attributes });
+    send(&socket, to_protocol_family(table.family), request, NLM_F_ACK)?;
+    let mut handle = 0;
+    netlink::receive::<NetfilterMessage>(&socket, |message| {
+        if let NetfilterMessageInner::NfTables(NfTablesMessage::NewTable(table)) = message.inner {
+            for attribute in table.attributes {
+                if let TableAttribute::Handle(found) = attribute {
+                    handle = found;
+                }
+            }
+        }
+    })?;
+    Ok(handle)
 }
 
 /// Returns whether iptables-legacy has the table. The kernel sends no event when one appears.

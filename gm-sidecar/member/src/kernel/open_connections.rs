@@ -28,9 +28,9 @@ use gm_firewall::rules::open_connections::build_pause_table;
 use crate::kernel::netfilter::conntrack_table::{
     ConntrackTable, DRAIN_SECONDS, SocketPair, TrackedFlow,
 };
-use crate::kernel::netfilter::has_table;
 use crate::kernel::netfilter::nft::{FirewallError, remove_table, replace_table};
 use crate::kernel::netfilter::set_elements::SetElementClient;
+use crate::kernel::netfilter::{has_table, read_table_handle};
 pub(crate) use keepalive::trigger_acks;
 pub(crate) use sockets::{TcpSockets, abort_attempts, list_exhausted_attempts};
 
@@ -104,11 +104,13 @@ pub(crate) fn stop_connection_tracking(member: &str) -> Result<Drain, FirewallEr
         return remove_table(&name).map(|()| Drain(None));
     }
     let firewall = TableId::Firewall.name(member);
+    let handle = read_table_handle(&name).ok();
     // The thread inherits the network namespace.
     let thread = std::thread::spawn(move || {
         std::thread::sleep(Duration::from_secs(DRAIN_SECONDS.into()));
-        // The pod may have joined again.
+        // The pod may have joined again, or have begun to by writing this table.
         if !has_table(&firewall)
+            && read_table_handle(&name).ok() == handle
             && let Err(error) = remove_table(&name)
         {
             tracing::warn!(%error, "cannot turn conntrack off in a pod that has left");

@@ -161,8 +161,9 @@ impl PluginPolicies {
         let is_unaffected = |uniform: &rules::Uniform| {
             let has_pods =
                 |network: &IpNet| uniform.matches_pods && (namespace.may_have_pods)(network);
-            !(uniform.allows_rest && namespace.has_network_policies)
-                && !uniform.networks.iter().any(|network| has_peers(network) || has_pods(network))
+            let opens_port = uniform.allows_rest && namespace.has_network_policies;
+            let is_relevant = |network| has_peers(network) || has_pods(network);
+            !opens_port && !uniform.networks.iter().any(is_relevant)
         };
         let selecting = self.policies.iter().filter(|policy| {
             policy.namespace.as_ref().is_none_or(|name| name == namespace.name)

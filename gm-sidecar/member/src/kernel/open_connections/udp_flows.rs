@@ -27,6 +27,17 @@ struct OldEntry {
     mark: u32,
 }
 
+impl OldEntry {
+    fn read(pod: &ConntrackTable, original: SocketPair) -> io::Result<Option<Self>> {
+        let entry = pod.get(original)?;
+        Ok(entry.map(|entry| Self {
+            original,
+            translated: entry.on_wire(original),
+            mark: entry.mark,
+        }))
+    }
+}
+
 /// Moves the DNAT entries of UDP flows to `services` from the node's conntrack table to the pod's.
 /// Call this in the pod's network namespace.
 ///
@@ -52,8 +63,8 @@ pub fn take_over(
             // Without this, the node would change the source port while it has the old entry.
             let _ =
                 node.insert_temporary(on_node.translated, on_node.translated, 0, Matches::Requests);
-            let mark = pod.get(flow)?.map_or(0, |entry| entry.mark);
-            old.push(OldEntry { original: flow, translated: flow, mark });
+            let untracked = OldEntry { original: flow, translated: flow, mark: 0 };
+            old.push(OldEntry::read(&pod, flow)?.unwrap_or(untracked));
             targets.push(on_node.translated);
         }
         // If a datagram has just created another entry, that one stays, so that it gets its response.
@@ -105,12 +116,7 @@ pub(crate) fn restart(is_selected: impl Fn(&ConntrackEntry) -> bool) -> io::Resu
     {
         let mut old = Vec::new();
         for &original in chunk {
-            let entry = pod.get(original)?;
-            old.extend(entry.map(|entry| OldEntry {
-                original,
-                translated: entry.translated,
-                mark: entry.mark,
-            }));
+            old.extend(OldEntry::read(&pod, original)?);
         }
         drain(&pod, &old, drop)?;
     }
