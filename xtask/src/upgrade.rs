@@ -71,10 +71,10 @@ fn test(
         std::path::absolute(arguments.files.clone().unwrap_or_else(release::output_dir))?;
     for release in releases {
         if release.build(run)? {
-            release.test_upgrade(run, nextest, &new_artifacts, arguments.record)?;
             if release.is_latest()? {
                 release.test_linked_upgrade(run, nextest)?;
             }
+            release.test_upgrade(run, nextest, &new_artifacts, arguments.record)?;
         }
     }
     releases.iter().for_each(Release::remove_build_files);
