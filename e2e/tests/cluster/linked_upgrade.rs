@@ -4,6 +4,7 @@
 use std::process::Command;
 
 use e2e::cluster::{Cluster, OPERATOR_NAMESPACE};
+use serde_json::Value;
 
 use crate::command_line::Plugin;
 use crate::links::sites::{
@@ -61,8 +62,14 @@ fn a_link_survives_the_upgrade_of_one_site_and_then_the_other() {
         assert_eq!(site.group()["spec"]["links"][0]["encryption"], "Required");
         load.check(site.name);
     }
-    let key_servers = "statefulset/link-east-west-ks";
-    east.cluster.wait_for_rollout(OPERATOR_NAMESPACE, key_servers, TIMEOUT).expect("rolled out");
+    let are_upgraded = || {
+        let set = east.kubectl(OPERATOR_NAMESPACE, "get statefulset link-east-west-ks -o json");
+        let status = &serde_json::from_str::<Value>(&set)?["status"];
+        let counts = [&status["updatedReplicas"], &status["readyReplicas"]];
+        let is_new = set.contains(concat!("keyserver:", env!("CARGO_PKG_VERSION")));
+        Ok((is_new && counts == [&status["replicas"]; 2]).then_some(()))
+    };
+    Cluster::wait_for("the link's new key servers", TIMEOUT, are_upgraded).expect("rolled out");
     assert_encrypted(capture, servers.each_ref());
     sites.unlink();
     load.check("removed");
