@@ -74,7 +74,7 @@ const ROWS: &[(Resource, &str, Effect)] = &[
     (GroupMember, r#"{ "sidecar": { "mtuBytes": 1400 } }"#, Nothing),
 ];
 
-/// Lists the fields that [`World::run_settings`] changes.
+/// Lists the fields that a run of settings changes.
 pub fn list_changed_fields() -> Vec<(Resource, String)> {
     let fields = ROWS.iter().flat_map(|(resource, patch, _)| {
         let patch: serde_json::Map<String, Value> = serde_json::from_str(patch).expect("JSON");
