@@ -200,3 +200,31 @@ fn connections_survive_joining_and_leaving_on_a_node_that_drops_invalid_packets(
     in_new_netns(|| join_and_leave(("10.1.0.", "10.244.0.", "24", "10.96.0.7")));
     in_new_netns(|| join_and_leave(("fd01::", "fd02::", "64", "fd96::7")));
 }
+
+#[test]
+#[ignore = "needs root"]
+fn a_flow_whose_addresses_are_taken_in_the_pod_keeps_its_path() {
+    in_new_netns(|| {
+        let [client, node, server] = [(); 3].map(|()| Namespace::new());
+        let service = SocketAddr::from(([10, 96, 0, 7], 80));
+        node.enter();
+        nft("table ip proxy { chain c { type nat hook prerouting priority -100;
+            ip daddr 10.96.0.7 dnat to 10.244.0.2; }; }");
+        let node_udp = ConntrackTable::udp().expect("opened");
+        server.connect_to(&node, "server", "10.244.0.", "24");
+        let bind = |address| UdpSocket::bind(address).expect("a socket");
+        let echoes = ["10.244.0.2:80", "10.244.0.3:80"].map(bind);
+        client.connect_to(&node, "client", "10.1.0.", "24");
+        let rules = ruleset(Default::default()).rules;
+        start_connection_tracking(|| install_table(&rules, TableId::Connections)).expect("tracked");
+        let flow = bind("10.1.0.2:0");
+        let path = ask(&flow, service, &echoes);
+        let destination = echoes[0].local_addr().expect("bound");
+        let direct = SocketPair { source: path.1, destination };
+        ConntrackTable::udp().expect("opened").insert(direct, direct).expect("inserted");
+
+        udp_flows::take_over(&node_udp, &[path.1.ip()], &[service].into()).expect("tried");
+        respond(&flow, service, &echoes, path);
+        assert_eq!(echo(&flow, service, &echoes), path);
+    });
+}

@@ -27,17 +27,6 @@ struct OldEntry {
     mark: u32,
 }
 
-impl OldEntry {
-    fn read(pod: &ConntrackTable, original: SocketPair) -> io::Result<Option<Self>> {
-        let entry = pod.get(original)?;
-        Ok(entry.map(|entry| Self {
-            original,
-            translated: entry.on_wire(original),
-            mark: entry.mark,
-        }))
-    }
-}
-
 /// Moves the DNAT entries of UDP flows to `services` from the node's conntrack table to the pod's.
 /// Call this in the pod's network namespace.
 ///
@@ -63,12 +52,17 @@ pub fn take_over(
             // Without this, the node would change the source port while it has the old entry.
             let _ =
                 node.insert_temporary(on_node.translated, on_node.translated, 0, Matches::Requests);
-            let untracked = OldEntry { original: flow, translated: flow, mark: 0 };
-            old.push(OldEntry::read(&pod, flow)?.unwrap_or(untracked));
+            let mark = pod.get(flow)?.map_or(0, |entry| entry.mark);
+            old.push(OldEntry { original: flow, translated: flow, mark });
             targets.push(on_node.translated);
         }
         // If a datagram has just created another entry, that one stays, so that it gets its response.
-        drain(&pod, &old, |index| drop(pod.insert(old[index].original, targets[index])))?;
+        // If another flow has the addresses, this one stays with the node. Without an entry, its next
+        // request would collide with the one for responses, and get another source port.
+        drain(&pod, &old, |index| {
+            let flow = old[index].original;
+            let _ = pod.insert(flow, targets[index]).or_else(|_| pod.insert(flow, flow));
+        })?;
         for (OldEntry { original, .. }, translated) in old.iter().zip(targets) {
             if pod.get(*original)?.is_some_and(|entry| entry.translated == translated) {
                 stop_translating(node, *original, translated)?;
@@ -101,8 +95,9 @@ fn stop_translating(
 ) -> io::Result<()> {
     node.remove_both([translated, flow])?;
     // A request between the two would have left an entry with another source port.
-    if node.get(translated)?.is_some_and(|entry| entry.translated != entry.original) {
+    if let Some(entry) = node.get(translated)?.filter(|entry| entry.translated != entry.original) {
         node.remove(translated)?;
+        let _ = node.insert_temporary(entry.original, entry.translated, 0, Matches::Responses);
     }
     let _ = node.insert(translated, translated);
     Ok(())
@@ -116,7 +111,12 @@ pub(crate) fn restart(is_selected: impl Fn(&ConntrackEntry) -> bool) -> io::Resu
     {
         let mut old = Vec::new();
         for &original in chunk {
-            old.extend(OldEntry::read(&pod, original)?);
+            let entry = pod.get(original)?;
+            old.extend(entry.map(|entry| OldEntry {
+                original,
+                translated: entry.translated,
+                mark: entry.mark,
+            }));
         }
         drain(&pod, &old, drop)?;
     }
