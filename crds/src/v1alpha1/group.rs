@@ -133,8 +133,9 @@ pub use status::*;
         .message("must be set when `links` is set").field_path(".site"),
     validation = Rule::new("!has(self.links) || !has(self.site) || self.links.all(link, link.name != self.site.name)")
         .message("must not have an entry with the name of `site`").field_path(".links"),
+    // In Kubernetes 1.31, `containsCIDR` misses a network that starts at another address.
     validation = Rule::new("!has(self.links) || !has(self.site) || self.links.all(link, link.networks.all(theirs, self.site.networks.all(ours, \
-        !isCIDR(ours) || !isCIDR(theirs) || !(cidr(ours).containsCIDR(theirs) || cidr(theirs).containsCIDR(ours)))))")
+        !isCIDR(ours) || !isCIDR(theirs) || !(cidr(ours).containsIP(cidr(theirs).ip()) || cidr(theirs).containsIP(cidr(ours).ip())))))")
         .message("`networks` must not overlap with `site.networks`").field_path(".links"),
 )]
 pub struct GetVpnGroupSpec {

@@ -1763,7 +1763,7 @@ spec:
               rule: "!has(self.links) || !has(self.site) || self.links.all(link, link.name != self.site.name)"
             - fieldPath: .links
               message: "`networks` must not overlap with `site.networks`"
-              rule: "!has(self.links) || !has(self.site) || self.links.all(link, link.networks.all(theirs, self.site.networks.all(ours, !isCIDR(ours) || !isCIDR(theirs) || !(cidr(ours).containsCIDR(theirs) || cidr(theirs).containsCIDR(ours)))))"
+              rule: "!has(self.links) || !has(self.site) || self.links.all(link, link.networks.all(theirs, self.site.networks.all(ours, !isCIDR(ours) || !isCIDR(theirs) || !(cidr(ours).containsIP(cidr(theirs).ip()) || cidr(theirs).containsIP(cidr(ours).ip())))))"
           status:
             default:
               observedGeneration: -1
