@@ -203,7 +203,7 @@ fn connections_survive_joining_and_leaving_on_a_node_that_drops_invalid_packets(
 
 #[test]
 #[ignore = "needs root"]
-fn a_flow_whose_addresses_are_taken_in_the_pod_keeps_its_path() {
+fn flows_that_share_their_translated_addresses_keep_their_paths() {
     in_new_netns(|| {
         let [client, node, server] = [(); 3].map(|()| Namespace::new());
         let service = SocketAddr::from(([10, 96, 0, 7], 80));
@@ -223,7 +223,14 @@ fn a_flow_whose_addresses_are_taken_in_the_pod_keeps_its_path() {
         let direct = SocketPair { source: path.1, destination };
         ConntrackTable::udp().expect("opened").insert(direct, direct).expect("inserted");
 
+        // The node gives the second of these another source port.
+        let shared = bind("10.1.0.2:2000");
+        let paths = [service, destination].map(|target| (target, ask(&shared, target, &echoes)));
+
         udp_flows::take_over(&node_udp, &[path.1.ip()], &[service].into()).expect("tried");
+        for (target, path) in paths {
+            respond(&shared, target, &echoes, path);
+        }
         respond(&flow, service, &echoes, path);
         assert_eq!(echo(&flow, service, &echoes), path);
     });

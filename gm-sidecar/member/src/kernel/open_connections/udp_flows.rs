@@ -50,9 +50,16 @@ pub fn take_over(
                 continue;
             };
             // Without this, the node would change the source port while it has the old entry.
-            let _ =
+            let reserved =
                 node.insert_temporary(on_node.translated, on_node.translated, 0, Matches::Requests);
-            let mark = pod.get(flow)?.map_or(0, |entry| entry.mark);
+            let in_pod = pod.get(flow)?;
+            // Another flow goes to the endpoint from the same port, and needs its entry on the node.
+            if reserved.is_err_and(|error| error.kind() == io::ErrorKind::AlreadyExists)
+                && in_pod.is_none_or(|entry| entry.translated != on_node.translated)
+            {
+                continue;
+            }
+            let mark = in_pod.map_or(0, |entry| entry.mark);
             old.push(OldEntry { original: flow, translated: flow, mark });
             targets.push(on_node.translated);
         }
