@@ -173,8 +173,8 @@ mod alone {
         };
         let is_done = AtomicBool::new(false);
         let sent = [(); 2].map(|()| AtomicU64::new(0));
-        let wait_for_requests = || {
-            let goal = sent[0].load(Relaxed) + 500;
+        let wait_for_requests = |count| {
+            let goal = sent[0].load(Relaxed) + count;
             let is_reached = || Ok((sent[0].load(Relaxed) > goal).then_some(()));
             Cluster::wait_for("requests", TIMEOUT, is_reached).expect("sent");
         };
@@ -197,18 +197,19 @@ mod alone {
                 };
                 loads.iter().map(start).collect::<Vec<_>>()
             });
-            for _ in 0..read("GETVPN_CYCLES", 2) {
-                wait_for_requests();
+            wait_for_requests(500);
+            for cycle in 0..read("GETVPN_CYCLES", 2) {
                 run("protect", &["--group", &group, "--placement=node", "--hold-seconds=3"]);
                 let capture = ClusterCapture::start(&cluster, &*NODES).expect("captures");
                 capture.add_members([protected.client.1, protected.server.1]);
-                wait_for_requests();
+                wait_for_requests(500);
                 protected.wait_for_old_socket();
                 let counts = capture.finish().expect("a complete capture");
                 assert!(counts.plaintext == 0 && counts.esp > 0, "{counts:?}");
                 run("unprotect", &[]);
+                // The pods join again while their old entries drain, or after that.
+                wait_for_requests(if cycle % 2 == 0 { 500 } else { 2500 });
             }
-            wait_for_requests();
             drop(stop);
             clients.map(|threads| {
                 let results = threads.into_iter().map(|thread| thread.join().expect("no panic"));

@@ -33,6 +33,7 @@ use crate::kernel::netfilter::set_elements::SetElementClient;
 use crate::kernel::netfilter::{has_table, read_table_handle};
 pub(crate) use keepalive::trigger_acks;
 pub(crate) use sockets::{TcpSockets, abort_attempts, list_exhausted_attempts};
+use udp_flows::{is_renumbered, is_translated};
 
 /// Batch size for moving conntrack entries from the node into the pod. The connections in a batch
 /// are paused during the move.
@@ -92,7 +93,7 @@ pub(crate) fn list_on_wire() -> io::Result<BTreeMap<SocketPair, u32>> {
 pub(crate) fn stop_connection_tracking(member: &str) -> Result<Drain, FirewallError> {
     let name = TableId::Connections.name(member);
     let is_needed = || {
-        udp_flows::restart(udp_flows::is_translated)?;
+        udp_flows::restart(|entry| is_translated(entry) || is_renumbered(entry))?;
         let open = TcpSockets::list()?.open;
         let has_nat = !select_tracked(open.into_iter(), TrackedFlow::has_nat)?.is_empty();
         io::Result::Ok(has_nat || has_chained_flows(&name)?)
@@ -107,12 +108,20 @@ pub(crate) fn stop_connection_tracking(member: &str) -> Result<Drain, FirewallEr
     let handle = read_table_handle(&name).ok();
     // The thread inherits the network namespace.
     let thread = std::thread::spawn(move || {
-        std::thread::sleep(Duration::from_secs(DRAIN_SECONDS.into()));
-        // The pod may have joined again, or have begun to by writing this table.
-        if !has_table(&firewall)
-            && read_table_handle(&name).ok() == handle
-            && let Err(error) = remove_table(&name)
+        let drain = || {
+            std::thread::sleep(Duration::from_secs(DRAIN_SECONDS.into()));
+            // The pod may have joined again, or have begun to by writing this table.
+            !has_table(&firewall) && read_table_handle(&name).ok() == handle
+        };
+        let mut has_left = drain();
+        // New flows may have collided with the entries that drained.
+        if has_left
+            && udp_flows::restart(is_renumbered).is_ok()
+            && udp_flows::is_draining().unwrap_or(false)
         {
+            has_left = drain();
+        }
+        if has_left && let Err(error) = remove_table(&name) {
             tracing::warn!(%error, "cannot turn conntrack off in a pod that has left");
         }
     });

@@ -1,12 +1,12 @@
-//! Lists and aborts the TCP sockets of this thread's network namespace.
+//! Finds and aborts the sockets of this thread's network namespace.
 
-use std::collections::BTreeSet;
-use std::net::SocketAddr;
+use std::collections::{BTreeMap, BTreeSet};
+use std::net::{IpAddr, Ipv4Addr, SocketAddr, UdpSocket};
 use std::{fs, io};
 
 use netlink_packet_core::{NLM_F_ACK, NLM_F_DUMP};
 use netlink_packet_sock_diag::constants::{
-    AF_INET, AF_INET6, IPPROTO_TCP, TCP_CLOSING, TCP_LAST_ACK, TCP_LISTEN,
+    AF_INET, AF_INET6, IPPROTO_TCP, IPPROTO_UDP, TCP_CLOSING, TCP_LAST_ACK, TCP_LISTEN,
 };
 use netlink_packet_sock_diag::inet::{
     ExtensionFlags, InetRequest, InetResponseHeader, SocketId, StateFlags, Timer,
@@ -14,6 +14,8 @@ use netlink_packet_sock_diag::inet::{
 use netlink_packet_sock_diag::{SockDiagDestroy, SockDiagMessage};
 use netlink_sys::Socket;
 use netlink_sys::protocols::NETLINK_SOCK_DIAG;
+use nix::ifaddrs::getifaddrs;
+use nix::net::if_::if_nametoindex;
 
 use crate::kernel::netfilter::conntrack_table::SocketPair;
 use crate::kernel::netlink;
@@ -66,6 +68,61 @@ impl TcpSockets {
         } else if !source.is_loopback() && source != destination {
             self.open.insert(pair);
         }
+    }
+}
+
+/// Asks the kernel for one UDP socket at a time. A list would be outdated before it is used.
+pub(super) struct UdpSockets {
+    socket: Socket,
+    /// The index of the interface of each local address.
+    interfaces: BTreeMap<IpAddr, u32>,
+}
+
+impl UdpSockets {
+    /// Returns `None` without `CONFIG_INET_UDP_DIAG`.
+    pub(super) fn connect() -> Option<Self> {
+        let mut interfaces = BTreeMap::new();
+        for entry in getifaddrs().ok()? {
+            let Some(address) = entry.address else { continue };
+            let index = if_nametoindex(entry.interface_name.as_str()).unwrap_or(0);
+            interfaces.extend(address.as_sockaddr_in().map(|v4| (v4.ip().into(), index)));
+            interfaces.extend(address.as_sockaddr_in6().map(|v6| (v6.ip().into(), index)));
+        }
+        let sockets = Self { socket: netlink::connect(NETLINK_SOCK_DIAG).ok()?, interfaces };
+        // Such a kernel reports each socket as missing.
+        let known = UdpSocket::bind((Ipv4Addr::UNSPECIFIED, 0)).ok()?;
+        let address = SocketAddr::from((Ipv4Addr::LOCALHOST, known.local_addr().ok()?.port()));
+        sockets.find(SocketPair { source: address, destination: address }, 0).ok()?;
+        Some(sockets)
+    }
+
+    /// Returns whether `flow` began in this namespace, and no socket would receive its responses.
+    pub(super) fn is_closed(&self, flow: SocketPair) -> bool {
+        let Some(&interface) = self.interfaces.get(&flow.source.ip()) else {
+            return false;
+        };
+        self.find(flow, interface).is_err_and(|error| error.kind() == io::ErrorKind::NotFound)
+    }
+
+    fn find(&self, flow: SocketPair, interface_id: u32) -> io::Result<()> {
+        // Unlike for TCP, the kernel expects the addresses of an arriving packet.
+        let socket_id = SocketId {
+            source_address: flow.destination.ip(),
+            source_port: flow.destination.port(),
+            destination_address: flow.source.ip(),
+            destination_port: flow.source.port(),
+            interface_id,
+            cookie: [u8::MAX; 8],
+        };
+        let request = InetRequest {
+            family: if flow.source.is_ipv4() { AF_INET } else { AF_INET6 },
+            protocol: IPPROTO_UDP,
+            extensions: ExtensionFlags::empty(),
+            states: StateFlags::all(),
+            socket_id,
+        };
+        netlink::send(&self.socket, SockDiagMessage::InetRequest(request), NLM_F_ACK)?;
+        netlink::receive(&self.socket, |_: SockDiagMessage| {})
     }
 }
 

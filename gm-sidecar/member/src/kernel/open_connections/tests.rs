@@ -201,22 +201,39 @@ fn connections_survive_joining_and_leaving_on_a_node_that_drops_invalid_packets(
     in_new_netns(|| join_and_leave(("fd01::", "fd02::", "64", "fd96::7")));
 }
 
+/// Enters a client that tracks its flows. Returns the table of a node that translates `service` to
+/// the first of two servers.
+fn start_udp_servers(
+    [client, node, server]: &[Namespace; 3],
+    service: SocketAddr,
+) -> (ConntrackTable, [UdpSocket; 2]) {
+    node.enter();
+    nft(&build_dnat_table("prerouting", service));
+    let node_udp = ConntrackTable::udp().expect("opened");
+    server.connect_to(node, "server", "10.244.0.", "24");
+    let echoes = ["10.244.0.2:80", "10.244.0.3:80"].map(bind);
+    client.connect_to(node, "client", "10.1.0.", "24");
+    let rules = ruleset(Default::default()).rules;
+    start_connection_tracking(|| install_table(&rules, TableId::Connections)).expect("tracked");
+    (node_udp, echoes)
+}
+
+fn build_dnat_table(hook: &str, service: SocketAddr) -> String {
+    let rule = format!("ip daddr {} dnat to 10.244.0.2", service.ip());
+    format!("table ip proxy {{ chain c {{ type nat hook {hook} priority -100; {rule}; }}; }}")
+}
+
+fn bind(address: &str) -> UdpSocket {
+    UdpSocket::bind(address).expect("a socket")
+}
+
 #[test]
 #[ignore = "needs root"]
 fn flows_that_share_their_translated_addresses_keep_their_paths() {
     in_new_netns(|| {
-        let [client, node, server] = [(); 3].map(|()| Namespace::new());
+        let namespaces = [(); 3].map(|()| Namespace::new());
         let service = SocketAddr::from(([10, 96, 0, 7], 80));
-        node.enter();
-        nft("table ip proxy { chain c { type nat hook prerouting priority -100;
-            ip daddr 10.96.0.7 dnat to 10.244.0.2; }; }");
-        let node_udp = ConntrackTable::udp().expect("opened");
-        server.connect_to(&node, "server", "10.244.0.", "24");
-        let bind = |address| UdpSocket::bind(address).expect("a socket");
-        let echoes = ["10.244.0.2:80", "10.244.0.3:80"].map(bind);
-        client.connect_to(&node, "client", "10.1.0.", "24");
-        let rules = ruleset(Default::default()).rules;
-        start_connection_tracking(|| install_table(&rules, TableId::Connections)).expect("tracked");
+        let (node_udp, echoes) = start_udp_servers(&namespaces, service);
         let flow = bind("10.1.0.2:0");
         let path = ask(&flow, service, &echoes);
         let destination = echoes[0].local_addr().expect("bound");
@@ -233,5 +250,57 @@ fn flows_that_share_their_translated_addresses_keep_their_paths() {
         }
         respond(&flow, service, &echoes, path);
         assert_eq!(echo(&flow, service, &echoes), path);
+    });
+}
+
+#[test]
+#[ignore = "needs root"]
+fn a_socket_that_reuses_the_port_of_a_closed_one_gets_its_responses() {
+    in_new_netns(|| {
+        let namespaces = [(); 3].map(|()| Namespace::new());
+        let service = SocketAddr::from(([10, 96, 0, 7], 80));
+        let (node_udp, echoes) = start_udp_servers(&namespaces, service);
+        let endpoint = echoes[0].local_addr().expect("bound");
+        let reuse = |address| {
+            let socket = bind(address);
+            socket.connect(endpoint).expect("connected");
+            let path = ask(&socket, endpoint, &echoes);
+            (socket, path)
+        };
+        for address in ["10.1.0.2:512", "10.1.0.2:513"] {
+            echo(&bind(address), service, &echoes);
+        }
+        let (renumbered, path) = reuse("10.1.0.2:512");
+        assert_ne!(path.1.port(), 512);
+
+        udp_flows::take_over(&node_udp, &[path.1.ip()], &[service].into()).expect("adopted");
+        nft(&build_dnat_table("output", service));
+        // An encrypted response would not pass the node's NAT.
+        let has_nat = |entry: &_| is_translated(entry) || is_renumbered(entry);
+        assert_eq!(node_udp.find(has_nat).expect("listed"), []);
+        respond(&renumbered, endpoint, &echoes, path);
+        assert_eq!(reuse("10.1.0.2:513").1.1.port(), 513);
+
+        echo(&bind("10.1.0.2:514"), service, &echoes);
+        let last = bind("10.1.0.2:515");
+        echo(&last, service, &echoes);
+        nft("delete table ip proxy");
+        let drain = stop_connection_tracking("pod").expect("released");
+        assert_eq!(reuse("10.1.0.2:514").1.1.port(), 514);
+        drop(last);
+        let (late, path) = reuse("10.1.0.2:515");
+        assert_ne!(path.1.port(), 515);
+        // The flow drains in turn, before the pod stops translating.
+        let pod = ConntrackTable::udp().expect("opened");
+        let is_late = |entry: &gm_firewall::conntrack::ConntrackEntry| {
+            entry.is_draining && entry.reply.destination_port == Some(path.1.port())
+        };
+        while pod.find(is_late).expect("listed").is_empty() {
+            assert!(has_table(&TableId::Connections.name("pod")));
+            std::thread::sleep(Duration::from_millis(50));
+        }
+        respond(&late, endpoint, &echoes, path);
+        drop(drain);
+        assert!(!has_table(&TableId::Connections.name("pod")));
     });
 }

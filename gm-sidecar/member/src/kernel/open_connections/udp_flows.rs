@@ -2,6 +2,10 @@
 //!
 //! Responses to earlier requests can arrive for seconds afterwards, from the address that the flow
 //! had before. So the old entry gives way to one that only responses match, and that soon expires.
+//!
+//! The entries of closed sockets are deleted instead. Another socket that gets such a port would
+//! collide with them, and be renumbered: NAT gives its flow another source port. A response then
+//! arrives only if it passes the same table as its request, which encryption changes.
 
 use std::collections::BTreeSet;
 use std::io;
@@ -13,8 +17,9 @@ use gm_firewall::layout::{DRAINING_FLOWS_TABLE, DRAINING_ZONE};
 use gm_firewall::nft::TableName;
 use gm_firewall::rules::open_connections::build_draining_table;
 
+use super::sockets::UdpSockets;
 use crate::kernel::netfilter::conntrack;
-use crate::kernel::netfilter::conntrack_table::{ConntrackTable, Matches, SocketPair};
+use crate::kernel::netfilter::conntrack_table::{ConntrackTable, Matches, SocketPair, socket_pair};
 use crate::kernel::netfilter::nft::{remove_table, replace_table};
 
 /// Number of flows that move together. Their temporary entries must outlast the move.
@@ -27,8 +32,8 @@ struct OldEntry {
     mark: u32,
 }
 
-/// Moves the DNAT entries of UDP flows to `services` from the node's conntrack table to the pod's.
-/// Call this in the pod's network namespace.
+/// Moves the entries of UDP flows to `services`, and of renumbered ones, from the node's conntrack
+/// table to the pod's. Call this in the pod's network namespace.
 ///
 /// The flows keep their endpoints. An entry that stayed on the node would make the node change the
 /// flow's source port, and would translate the unencrypted responses to encrypted datagrams.
@@ -39,8 +44,26 @@ pub fn take_over(
 ) -> io::Result<()> {
     let pod = ConntrackTable::udp()?;
     let is_own = |flow: &SocketPair| addresses.contains(&flow.source.ip());
-    let mut flows = node.find(is_translated)?;
-    flows.retain(|flow| is_own(flow) && services.contains(&flow.destination));
+    let mut flows = node.find(|entry| {
+        socket_pair(&entry.original).is_some_and(|flow| {
+            let is_to_service = is_translated(entry) && services.contains(&flow.destination);
+            is_own(&flow) && (is_to_service || is_renumbered(entry))
+        })
+    })?;
+    if let Some(sockets) = UdpSockets::connect() {
+        let mut open = Vec::new();
+        for flow in flows {
+            // The pod may have translated the flow before the node did.
+            let in_pod = pod.get(flow.reversed())?.filter(|entry| entry.translated == flow);
+            let of_socket = in_pod.map_or(flow, |entry| entry.original);
+            if sockets.is_closed(of_socket) && sockets.is_closed(flow) {
+                node.remove(flow)?;
+            } else if of_socket == flow || services.contains(&flow.destination) {
+                open.push(flow);
+            }
+        }
+        flows = open;
+    }
     for chunk in flows.chunks(MAX_MOVED_FLOWS) {
         let mut old = Vec::new();
         let mut targets = Vec::new();
@@ -114,10 +137,15 @@ fn stop_translating(
 /// each pins its flow to the node or to one endpoint.
 pub(crate) fn restart(is_selected: impl Fn(&ConntrackEntry) -> bool) -> io::Result<()> {
     let pod = ConntrackTable::udp()?;
-    for chunk in pod.find(|entry| is_current(entry) && is_selected(entry))?.chunks(MAX_MOVED_FLOWS)
-    {
+    let flows = pod.find(|entry| is_current(entry) && is_selected(entry))?;
+    let sockets = UdpSockets::connect();
+    for chunk in flows.chunks(MAX_MOVED_FLOWS) {
         let mut old = Vec::new();
         for &original in chunk {
+            if sockets.as_ref().is_some_and(|sockets| sockets.is_closed(original)) {
+                pod.remove(original)?;
+                continue;
+            }
             let entry = pod.get(original)?;
             old.extend(entry.map(|entry| OldEntry {
                 original,
@@ -180,6 +208,14 @@ pub(super) fn is_translated(entry: &ConntrackEntry) -> bool {
     is_current(entry)
         && entry.original.protocol == Some(protocol::UDP)
         && entry.original.destination != entry.reply.source
+}
+
+/// Returns whether NAT has changed nothing but the source port of a flow.
+pub(super) fn is_renumbered(entry: &ConntrackEntry) -> bool {
+    let ConntrackEntry { original, reply, .. } = entry;
+    is_current(entry)
+        && (original.source, original.destination) == (reply.destination, reply.source)
+        && original.source_port != reply.destination_port
 }
 
 #[cfg(test)]
