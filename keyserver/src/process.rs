@@ -167,6 +167,7 @@ pub async fn run(path: &Path) -> Result<StopReason, ProcessError> {
         peers_rejected: metrics.peers_rejected.clone(),
         connections_renewed: metrics.connections_renewed.clone(),
     };
+    let status = application.watch_status();
     let consensus = Consensus::start(settings, store, application).await?;
     // Pass the Raft handle to the event loop. Ignore the result, because the event loop outlives
     // Raft.
@@ -181,7 +182,7 @@ pub async fn run(path: &Path) -> Result<StopReason, ProcessError> {
     let RaftHandle { role, wait_reason: waiting, .. } = &consensus.handle;
     let role = role.clone();
     let waiting = waiting.subscribe();
-    tasks.spawn(readiness::update_readiness_on_role_change(health.clone(), role, waiting));
+    tasks.spawn(readiness::update_readiness_on_role_change(health.clone(), role, waiting, status));
     // The file watchers never finish. Keep them out of the task set that shutdown waits for.
     let mut watchers = JoinSet::new();
     watchers.spawn(reload::watch_config(

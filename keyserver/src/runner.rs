@@ -27,6 +27,7 @@ use tokio::time::MissedTickBehavior;
 use zeroize::Zeroizing;
 
 pub use admin::{AdminCall, RunnerHandle};
+pub(crate) use application::StateMachineStatus;
 pub use application::{RunnerApplication, StateMachineCall};
 
 use crate::config::{Config, ExpiredMembers};
@@ -39,7 +40,6 @@ use crate::raft_types::{CommandBytes, SigningKeyFingerprints};
 use crate::shared::send_if_changed;
 use crate::signing_key;
 use crate::udp::{Datagram, Sockets};
-use application::StateMachineStatus;
 use audit::{AuditLog, SigningKeyRequest};
 use volume::VolumeMonitor;
 

@@ -101,7 +101,9 @@ async fn yield_to_preferred_leader<A: Application>(handle: &RaftHandle<A>, term:
         };
         match decision {
             LeaderDecision::Keep => return,
-            LeaderDecision::TransferTo(node) => {
+            // Only a witness can hand over the keys. A successor to a primary that is still
+            // replacing them would wait for witnesses again, and then repeat the reset.
+            LeaderDecision::TransferTo(node) if handle.application.accepts_commands(term) => {
                 tracing::info!(
                     "transferring leadership to the key server with the highest priority"
                 );
@@ -112,7 +114,7 @@ async fn yield_to_preferred_leader<A: Application>(handle: &RaftHandle<A>, term:
             }
             // Wait for new Raft metrics, but with a timeout. The deadline for transferring
             // leadership can pass without any metrics change.
-            LeaderDecision::Wait => {
+            LeaderDecision::Wait | LeaderDecision::TransferTo(_) => {
                 let _ = tokio::time::timeout(timing.heartbeat, metrics.changed()).await;
             }
         }

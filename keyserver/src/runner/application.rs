@@ -17,9 +17,9 @@ pub type StateMachineCall = Box<dyn FnOnce(&mut KeyServer) + Send>;
 /// The status of the replicated state machine. The event loop publishes it so that Raft can read it
 /// without blocking.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub(super) struct StateMachineStatus {
+pub(crate) struct StateMachineStatus {
     /// Whether the local state is known to be up to date. See [`KeyServer::is_witness`].
-    pub(super) is_witness: bool,
+    pub(crate) is_witness: bool,
     /// The Raft term in which this key server, as leader, accepts forwarded commands. `None` if it
     /// does not accept them. See [`KeyServer::accepts_forwarded_commands`].
     pub(super) accepting_term: Option<u64>,
@@ -40,6 +40,10 @@ impl RunnerApplication {
         let (sender, receiver) = mpsc::channel(256);
         let status = runner.application_status.subscribe();
         (Self { sender, status }, receiver)
+    }
+
+    pub(crate) fn watch_status(&self) -> watch::Receiver<StateMachineStatus> {
+        self.status.clone()
     }
 
     async fn run_on_event_loop<T: Send + 'static>(

@@ -14,7 +14,7 @@ use keyserver::raft_types::{CommandBytes, RaftClusterId};
 use openraft::async_runtime::WatchReceiver;
 use prometheus_client::metrics::counter::Counter;
 
-use crate::support::cluster::{Cluster, RELAXED_TIMING, constant_watch};
+use crate::support::cluster::{Cluster, FAST_TIMING, RELAXED_TIMING, constant_watch};
 use crate::support::commands::{commands, propose_commands};
 use crate::support::open;
 
@@ -194,13 +194,7 @@ async fn a_primary_that_regains_its_quorum_keeps_the_keys_if_its_peers_are_slow(
 /// Node 2 has just restarted, and the primary stalls when the other node stands for election.
 #[tokio::test(flavor = "multi_thread")]
 async fn an_election_waits_for_a_slow_witness_but_not_for_a_dead_one() {
-    let timing = RaftTiming {
-        heartbeat: Duration::from_millis(150),
-        election_minimum: Duration::from_millis(1000),
-        election_maximum: Duration::from_millis(1500),
-        ..RELAXED_TIMING
-    };
-    let mut cluster = Cluster::start_with_timing(3, timing).await;
+    let mut cluster = Cluster::start_with_timing(3, FAST_TIMING).await;
     let raft = |index| cluster.node(index).consensus.handle.raft.clone();
     let rafts = [0, 1, 2].map(raft);
     wait_until("three voters", || {
@@ -210,7 +204,7 @@ async fn an_election_waits_for_a_slow_witness_but_not_for_a_dead_one() {
     wait_until("node 0 leads", || required_resets(&cluster, 0)).await;
     cluster.node(2).journal.is_unconfirmed.store(true, Ordering::Relaxed);
     *cluster.node(0).journal.vote_delay.lock().expect("not poisoned") =
-        Some(timing.election_maximum);
+        Some(FAST_TIMING.election_maximum);
     for stalled in [&rafts[0], &rafts[2]] {
         stalled.runtime_config().elect(false);
     }
@@ -229,6 +223,26 @@ async fn an_election_waits_for_a_slow_witness_but_not_for_a_dead_one() {
             .find(|resets| *resets > 0)
     };
     wait_until("a primary replaces the keys", is_reset).await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_primary_replaces_the_keys_before_it_yields_to_a_higher_priority() {
+    let mut cluster = Cluster::start_with_timing(3, FAST_TIMING).await;
+    wait_until("node 0 leads", || required_resets(&cluster, 0)).await;
+    propose_commands(&cluster, 0, 0..1).await;
+    cluster.wait_until_applied(&commands(0..1)).await;
+    for index in [1, 2] {
+        cluster.node(index).journal.is_unconfirmed.store(true, Ordering::Relaxed);
+    }
+    cluster.node(1).consensus.handle.raft.runtime_config().elect(false);
+
+    cluster.kill(0).await;
+    let resets = || [1, 2].map(|index| required_resets(&cluster, index));
+    let first = wait_until("a node leads", || Some(resets()).filter(|it| *it != [None; 2])).await;
+    assert_eq!(first, [None, Some(1)]);
+    cluster.node(2).journal.is_unconfirmed.store(false, Ordering::Relaxed);
+
+    assert_eq!(wait_until("node 1 leads", || required_resets(&cluster, 1)).await, 0);
 }
 
 #[tokio::test(flavor = "multi_thread")]

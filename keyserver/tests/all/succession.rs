@@ -1,20 +1,10 @@
 //! Tests that leadership moves to the key server with the highest priority, regardless of which
 //! node wins the election.
 
-use std::time::Duration;
-
 use key_servers::waiting::wait_until;
-use keyserver::raft::{RaftTiming, Role};
+use keyserver::raft::Role;
 
-use crate::support::cluster::{Cluster, RELAXED_TIMING};
-
-/// Raft timing that is fast enough for repeated failovers but still stable on a busy host.
-const FAST_TIMING: RaftTiming = RaftTiming {
-    heartbeat: Duration::from_millis(150),
-    election_minimum: Duration::from_millis(1000),
-    election_maximum: Duration::from_millis(1500),
-    ..RELAXED_TIMING
-};
+use crate::support::cluster::{Cluster, FAST_TIMING};
 
 async fn wait_until_primary(cluster: &Cluster, index: usize) {
     wait_until("the highest priority leads", || {

@@ -54,7 +54,7 @@ impl Application for Journal {
     }
 
     fn accepts_commands(&self, _term: u64) -> bool {
-        true
+        !self.is_unconfirmed.load(Ordering::Relaxed)
     }
 
     async fn apply(

@@ -21,6 +21,14 @@ pub(crate) use key_servers::RELAXED_TIMING;
 
 use super::{Journal, open};
 
+/// Raft timing that is fast enough for repeated failovers but still stable on a busy host.
+pub(crate) const FAST_TIMING: RaftTiming = RaftTiming {
+    heartbeat: Duration::from_millis(150),
+    election_minimum: Duration::from_millis(1000),
+    election_maximum: Duration::from_millis(1500),
+    ..RELAXED_TIMING
+};
+
 /// One running key server.
 pub(crate) struct Node {
     pub(crate) consensus: Consensus<Journal>,
