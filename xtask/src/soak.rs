@@ -16,6 +16,8 @@ use crate::{application_image, images, interrupt, programs, root, workspace};
 const PROGRAM: &str = "getvpn-soak";
 const PLUGIN: &str = "kubectl-getvpn";
 const NODE_COUNT: u8 = 3;
+const PROTECT_ALL_VALUES: &str = "defaultKeying=Pairs,protect.all=true,\
+    protect.except={plain-*,outside},protect.outgoingPlaintext=Deny";
 
 /// Options of `cargo xtask soak`.
 #[derive(clap::Args)]
@@ -35,6 +37,9 @@ pub(crate) struct Arguments {
     /// Which members share a key
     #[arg(long, default_value = "group", value_parser = ["group", "pairs"], conflicts_with = "release")]
     keying: String,
+    /// Let the chart protect all namespaces and forbid plaintext, with node agents and pair keys
+    #[arg(long, conflicts_with_all = ["placement", "keying", "release"])]
+    protect_all: bool,
     #[command(flatten)]
     cluster: ClusterArgs,
     /// Test the programs of this release in `e2e/releases`, and never upgrade them
@@ -78,6 +83,10 @@ pub(crate) fn run(arguments: &Arguments) -> Result<()> {
     files::write(&events_file, &events)?;
 
     let has_upgrade = events.contains(r#""do":"upgrade""#);
+    ensure!(
+        !(has_upgrade && arguments.protect_all),
+        "the last release has no `protect.all`; choose a seed that is no multiple of four"
+    );
     let first_release = match tested_release {
         None if has_upgrade => Release::all()?.pop(),
         release => release,
@@ -139,11 +148,13 @@ fn soak(
     command.arg("run").arg(events_file);
     command.args(["--placement", &arguments.placement]);
     command.args((arguments.keying == "pairs").then_some("--pair-keys"));
+    command.args(arguments.protect_all.then_some("--protect-all"));
     command.arg("--prometheus");
     command.arg(packages.root().join("usr/bin/prometheus"));
     let chart = root().join("charts/getvpn");
     let plugin = bin_dir.join(PLUGIN);
     let values = match &*arguments.placement {
+        _ if arguments.protect_all => format!("{CHART_VALUES},{PROTECT_ALL_VALUES}"),
         "node" => CHART_VALUES.to_owned(),
         _ => format!("{CHART_VALUES},nodeAgent.enabled=false"),
     };

@@ -25,6 +25,14 @@ const OPERATOR: &str = "deployment/getvpn-operator";
 
 pub(crate) fn perform(world: &World, action: &Action) -> Result<()> {
     match *action {
+        Action::Unprotect { .. }
+        | Action::UnlabelNamespace { .. }
+        | Action::ChangeCipher { .. }
+            if world.options.protect_all =>
+        {
+            world.note("skipped, because the chart protects all namespaces".to_owned());
+            Ok(())
+        }
         Action::Rollout { workload } => roll_out(world, workload),
         Action::Scale { workload, replicas, seconds } => {
             let scale = |replicas| {

@@ -6,7 +6,7 @@ use crate::allowances::Allowances;
 use crate::application::Twin;
 use crate::flow::Flow;
 use crate::history::{History, Span};
-use crate::verdict::{self, Violation};
+use crate::verdict::{self, ExtraOutage, Violation};
 use crate::world::World;
 
 /// Returns all that happened, one line for each thing, with its time.
@@ -23,6 +23,13 @@ pub(crate) fn timeline(
         for it in verdict::group_failures(history.failures(twin)) {
             add(it.span, format!("{} {}: {} failed ({})", twin.name(), it.key, it.count, it.first));
         }
+    }
+    for ExtraOutage { flow, seconds, cause } in verdict::list_extra_outages(history) {
+        let span = Span::new(seconds.start.into(), seconds.end.into());
+        let mut failures = history.failures(Twin::Protected);
+        let first = failures.find(|it| it.flow == flow && it.span.overlaps(span));
+        let error = first.and_then(|it| it.error.as_deref()).unwrap_or_default();
+        add(span, format!("EXTRA {} s of {flow}: {cause} ({error})", seconds.len()));
     }
     let packets = history.plaintext.iter().map(|it| ((), Span::at(it.time), &*it.packet));
     for it in verdict::group(packets) {

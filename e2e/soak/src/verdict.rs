@@ -4,6 +4,7 @@
 mod tests;
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::ops::Range;
 
 use crate::allowances::{Allowances, Cause, WATCH_DELAY, downtimes};
 use crate::application::{Node, Tier, Twin};
@@ -182,12 +183,18 @@ fn is_beside_twin(plain: &[Series<Flow>], flow: Flow, span: Span) -> bool {
     })
 }
 
-/// Returns, by cause, the seconds in which a protected flow failed and its twin did not. They are
-/// summed over the flows that run all the time.
-pub(crate) fn count_extra_outage(history: &History) -> BTreeMap<String, usize> {
+/// Consecutive seconds with one cause, in which a protected flow failed and its twin did not.
+pub(crate) struct ExtraOutage {
+    pub(crate) flow: Flow,
+    pub(crate) seconds: Range<u32>,
+    pub(crate) cause: String,
+}
+
+/// Lists the extra outages of the flows that run all the time.
+pub(crate) fn list_extra_outages(history: &History) -> Vec<ExtraOutage> {
     let allowances = Allowances::new(history);
     let plain = group_failures(history.failures(Twin::Plain));
-    let mut seconds = BTreeMap::new();
+    let mut outages = Vec::<ExtraOutage>::new();
     for (flow, second) in
         &list_failed_seconds(history, Twin::Protected) - &list_failed_seconds(history, Twin::Plain)
     {
@@ -200,7 +207,21 @@ pub(crate) fn count_extra_outage(history: &History) -> BTreeMap<String, usize> {
             }
             None => "unexplained".to_owned(),
         };
-        *seconds.entry(cause).or_default() += 1;
+        match outages.last_mut() {
+            Some(last) if (last.flow, last.seconds.end, &last.cause) == (flow, second, &cause) => {
+                last.seconds.end += 1;
+            }
+            _ => outages.push(ExtraOutage { flow, seconds: second..second + 1, cause }),
+        }
+    }
+    outages
+}
+
+/// Sums the seconds of [`list_extra_outages`] by cause.
+pub(crate) fn count_extra_outage(history: &History) -> BTreeMap<String, usize> {
+    let mut seconds = BTreeMap::new();
+    for outage in list_extra_outages(history) {
+        *seconds.entry(outage.cause).or_default() += outage.seconds.len();
     }
     seconds
 }

@@ -42,6 +42,9 @@ pub(crate) struct Options {
     /// Switch to pair keys after the first `protect`, or after the upgrade
     #[arg(long)]
     pub(crate) pair_keys: bool,
+    /// The chart protects the namespaces, so nothing turns encryption or pair keys off
+    #[arg(long)]
+    pub(crate) protect_all: bool,
     #[arg(long)]
     pub(crate) prometheus: PathBuf,
     /// The `kubectl-getvpn` of the installed version
