@@ -17,6 +17,7 @@ use crds::link::Scope;
 use crds::v1alpha1::{
     Edge, GetVpnGroup, GroupMember, LinkProgress, LinkStatus, MigrationStep, PeerKind,
 };
+use ipnet::IpNet;
 use kube::ResourceExt;
 
 use crate::objects::list_utils::sorted_unique;
@@ -189,4 +190,14 @@ pub fn is_recovering(progress: &LinkProgress, reason: &str) -> bool {
     progress.step == Some(MigrationStep::Bidirectional)
         && !progress.is_ready
         && [REASON_MIGRATING, REASON_KEYS_MISSING, REASON_REBUILT].contains(&reason)
+}
+
+/// Returns whether one of `networks` contains all of `inner`.
+pub fn covers(networks: &[IpNet], inner: &IpNet) -> bool {
+    networks.iter().any(|network| network.contains(inner))
+}
+
+/// Returns whether one of `networks` has the IP version of `other`.
+pub fn has_family(networks: &[IpNet], other: &IpNet) -> bool {
+    networks.iter().any(|network| network.addr().is_ipv4() == other.addr().is_ipv4())
 }

@@ -183,8 +183,7 @@ impl SiteState {
             addresses.retain(|address| keep(scope.is_remote(*address)));
         }
         self.members.retain(|address, name| keep(scope.is_remote(*address) && is_object(name)));
-        self.gateway_networks
-            .retain(|network| keep(scope.remote.iter().any(|remote| remote.contains(network))));
+        self.gateway_networks.retain(|network| keep(super::covers(&scope.remote, network)));
         self.endpoints.retain(|port, endpoints| {
             endpoints.retain(|endpoint| keep(scope.is_remote(endpoint.ip())));
             keep(is_shared_port(port))

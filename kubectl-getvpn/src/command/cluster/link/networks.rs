@@ -9,7 +9,7 @@ use crds::v1alpha1::{GroupMember, Link, Site};
 use ipnet::IpNet;
 use k8s_openapi::api::core::v1::Pod;
 use kube::ResourceExt;
-use operator_core::link;
+use operator_core::link::{self, covers, has_family};
 use operator_core::migration::links::describe_flow;
 use operator_core::objects::list_utils::{join, join_truncated};
 use operator_core::resources::group_member::pods::{
@@ -40,10 +40,7 @@ pub(super) async fn check(
     let old = link::scope(current).local;
     let new = parse_networks(&site.networks);
     let linked = parse_networks(&peer.networks);
-    let is_missing = |network: &IpNet| {
-        let has_family = |other: &IpNet| other.addr().is_ipv4() == network.addr().is_ipv4();
-        !contains(&new, network) && linked.iter().any(has_family)
-    };
+    let is_missing = |network: &IpNet| !covers(&new, network) && has_family(&linked, network);
     let reported = current.missing_networks.iter().filter_map(|text| text.parse().ok());
     let mut missing: Vec<IpNet> = reported.filter(is_missing).collect();
     if missing.is_empty() && old == new {
@@ -51,7 +48,7 @@ pub(super) async fn check(
     }
     let members = list_member_addresses(end).await?;
     let dropped = members.iter().copied().map(IpNet::from);
-    missing.extend(dropped.filter(|address| contains(&old, address) && !contains(&new, address)));
+    missing.extend(dropped.filter(|address| covers(&old, address) && !covers(&new, address)));
     if missing.is_empty() {
         let Some(flows) = describe_cut_flows(other, &new, &old, &members).await? else {
             return Ok(());
@@ -91,10 +88,6 @@ pub(super) async fn check(
     )))
 }
 
-fn contains(networks: &[IpNet], inner: &IpNet) -> bool {
-    networks.iter().any(|network| network.contains(inner))
-}
-
 async fn list_member_addresses(end: &End) -> Result<BTreeSet<IpAddr>, ClusterError> {
     let operation = format!("list the pods of {}", end.context);
     let pods = end.connection.with_all_namespaces().list::<Pod>(None, &operation).await?;
@@ -125,8 +118,8 @@ async fn describe_cut_flows(
             };
             if seen.reason == ExposureReason::Outsider
                 && unix_now() - seen.last_seen_time.0.as_second() < RECENT_SECONDS
-                && contains(new, &peer.into())
-                && !contains(old, &peer.into())
+                && covers(new, &peer.into())
+                && !covers(old, &peer.into())
                 && !remote_members.contains(&peer)
             {
                 let name =

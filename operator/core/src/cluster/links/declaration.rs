@@ -102,7 +102,7 @@ impl Planner<'_> {
 fn merge(old: &[Cidr], declared: &[Cidr]) -> Vec<Cidr> {
     let is_in = |outer: &[Cidr], inner: &Cidr| {
         let outer = host::parse_networks(outer);
-        inner.0.parse::<IpNet>().is_ok_and(|inner| outer.iter().any(|outer| outer.contains(&inner)))
+        inner.0.parse::<IpNet>().is_ok_and(|inner| link::covers(&outer, &inner))
     };
     let dropped: Vec<_> = old.iter().filter(|network| !is_in(declared, network)).cloned().collect();
     let added = declared.iter().filter(|network| !is_in(&dropped, network));

@@ -10,7 +10,7 @@ use super::Finding;
 use crate::cluster::groups;
 use crate::cluster::index::View;
 use crate::link::site_state::{MAX_NETWORKS, SiteState};
-use crate::link::{self, REASON_MEMBERS_UNFIT};
+use crate::link::{self, REASON_MEMBERS_UNFIT, covers, has_family};
 use crate::objects::list_utils::join;
 use crate::pods::node_context::pod_networks;
 use crate::resources::group_sharing::GroupKey;
@@ -18,7 +18,6 @@ use crate::resources::group_sharing::GroupKey;
 /// Returns the link's `missingNetworks`, with those of the linked IP versions first.
 pub(super) fn list_missing(view: &View<'_>, group: &GetVpnGroup, link: &LinkStatus) -> Vec<IpNet> {
     let scope = link::scope(link);
-    let is_declared = |network: &IpNet| scope.local.iter().any(|local| local.contains(network));
     let mut pods = groups::list_pods(view, GroupKey::from_group(group));
     pods.retain(|pod| !pod.is_finished && !view.is_released(&pod.namespace));
     let addresses = pods.iter().flat_map(|pod| &pod.addresses);
@@ -35,15 +34,11 @@ pub(super) fn list_missing(view: &View<'_>, group: &GetVpnGroup, link: &LinkStat
     if uses_node_ranges {
         networks.extend(view.nodes().flat_map(pod_networks));
     }
-    networks.retain(|network| !is_declared(network));
+    networks.retain(|network| !covers(&scope.local, network));
     let mut missing = IpNet::aggregate(&networks);
     missing.sort_by_key(|network| !has_family(&scope.remote, network));
     missing.truncate(MAX_NETWORKS);
     missing
-}
-
-fn has_family(networks: &[IpNet], other: &IpNet) -> bool {
-    networks.iter().any(|network| network.addr().is_ipv4() == other.addr().is_ipv4())
 }
 
 /// Describes what either site lacks, in the IP versions that the other site declares.
