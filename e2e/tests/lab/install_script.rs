@@ -120,6 +120,11 @@ fn it_checks_before_it_builds_and_then_installs_the_same_tags_twice() {
         ("xtask/install --placement pod", "node or sidecar"),
         ("xtask/install --set a=b --timeout", "needs a value"),
         ("xtask/install --unknown", "Helm does not accept"),
+        ("xtask/install --timeout 10x", "must be a duration"),
+        ("xtask/install --except shop", "needs --protect-all"),
+        ("xtask/install -f missing.yaml", "no file missing.yaml"),
+        ("xtask/install install", "unexpected argument"),
+        ("xtask/install --kube-context other", "context other is not kind"),
     ] {
         let (code, output, has_built) = engines.run(line);
         assert!(code == Some(2) && output.contains(cause) && !has_built, "{line}: {output}");
@@ -137,4 +142,9 @@ fn it_checks_before_it_builds_and_then_installs_the_same_tags_twice() {
         let (call, loaded) = engines.install(&format!("{environment} xtask/install --dry-run"));
         assert!(call.contains(" --dry-run -- ") && loaded == 0, "{call}");
     }
+    let elsewhere = "cd; touch own.yaml; ln -s clone/xtask/install link; ./link -n vpn --dry-run -- -f own.yaml";
+    let (call, _) = engines.install(elsewhere);
+    let values = engines.directory.path().join("own.yaml");
+    assert!(call.ends_with(&format!("=true --values {}", values.display())), "{call}");
+    assert!(call.contains(" --context kind-kind --namespace=vpn "), "{call}");
 }
