@@ -1,7 +1,7 @@
 //! When a limit on outgoing plaintext takes effect, and what the pods get with it.
 
 use crds::enrolment::{MemberReport, NodeLimitation};
-use crds::feed::{JoinRequest, Request, Response, TrafficReport};
+use crds::feed::{FeedState, JoinRequest, Request, Response, TrafficReport};
 use crds::plaintext::PlaintextLimit;
 use crds::v1alpha1::{GetVpnGroup, GroupMember, OutgoingPlaintext};
 use operator_core::cluster::Object;
@@ -20,7 +20,7 @@ use crate::problems::plan_group;
 const EPOCH: &str = "1970-01-01T00:00:00Z";
 
 /// The group, the GroupMember and the report of its only pod, which encrypts.
-fn objects() -> Value {
+pub(crate) fn objects() -> Value {
     let mut member = group_member(|_| ());
     member["spec"]["placement"] = json!("Node");
     member["spec"]["outgoingPlaintext"] = json!("Deny");
@@ -33,7 +33,7 @@ fn objects() -> Value {
     })
 }
 
-fn apply(objects: &Value) -> Cluster {
+pub(crate) fn apply(objects: &Value) -> Cluster {
     let mut cluster = Cluster::new();
     let rules = json!([{ "name": "all", "action": "Permit", "between": "Members" }]);
     cluster.apply(Object::Association(parse(json!({
@@ -55,6 +55,16 @@ fn subscribe(cluster: &Cluster) -> (Feeds, Vec<Output>) {
     let outputs = feeds.poll(&cluster.index, cluster.now);
     feeds.handle_request(1, Request::Ack, now);
     (feeds, outputs)
+}
+
+pub(crate) fn read_snapshot(cluster: &Cluster) -> FeedState {
+    let (_, outputs) = subscribe(cluster);
+    let snapshot = outputs.iter().find_map(|output| match output {
+        Output::Send(_, line) => serde_json::from_slice(line).ok(),
+        _ => None,
+    });
+    let Some(Response::Snapshot(state)) = snapshot else { panic!("{snapshot:?}") };
+    state
 }
 
 #[test]
@@ -167,12 +177,7 @@ fn the_feed_lists_the_clusters_addresses_that_look_public() {
         "spec": { "clusterIP": "10.96.0.5", "externalIPs": ["198.51.100.2"] },
         "status": { "loadBalancer": { "ingress": ingress } },
     }))));
-    let (_, outputs) = subscribe(&cluster);
-    let snapshot = outputs.iter().find_map(|output| match output {
-        Output::Send(_, line) => serde_json::from_slice(line).ok(),
-        _ => None,
-    });
-    let Some(Response::Snapshot(state)) = snapshot else { panic!("{snapshot:?}") };
+    let state = read_snapshot(&cluster);
     assert_eq!(json!(state.internal), json!(["192.0.2.1", "198.51.100.1", "198.51.100.2"]));
 }
 

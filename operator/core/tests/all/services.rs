@@ -474,6 +474,34 @@ fn service_that_lost_its_last_member_is_translated_until_an_outsider_serves_it()
 }
 
 #[test]
+fn an_endpoint_whose_pod_is_gone_is_published_only_without_another_one() {
+    use operator_core::cluster::Object;
+
+    use crate::outgoing_plaintext::{apply, objects, read_snapshot};
+
+    let [pod, gone, node] = ["10.1.0.3", "10.1.0.4", "192.0.2.1"];
+    for (listed, expected) in
+        [(&[pod, gone, node][..], &[pod, node][..]), (&[gone][..], &[gone][..])]
+    {
+        let mut cluster = apply(&objects());
+        let mut slice =
+            slice("web", listed.iter().map(|it| json!({ "addresses": [it] })).collect());
+        slice.metadata.namespace = Some("shop".to_owned());
+        slice.metadata.name = Some("web".to_owned());
+        slice.metadata.labels.get_or_insert_default().insert(
+            "endpointslice.kubernetes.io/managed-by".to_owned(),
+            "endpointslice-controller.k8s.io".to_owned(),
+        );
+        cluster.apply(Object::Service(service("web", json!({})).into()));
+        cluster.apply(Object::EndpointSlice(slice.into()));
+        let state = read_snapshot(&cluster);
+        let endpoints = state.ports.values().flat_map(|port| &port.endpoints);
+        let published: Vec<_> = endpoints.map(|it| it.address.ip().to_string()).collect();
+        assert_eq!(published, expected);
+    }
+}
+
+#[test]
 fn a_pod_is_a_fallback_only_if_nothing_but_its_member_is_unready() {
     const GATE: &str = crds::node_member::READINESS_GATE;
     for (unready, expected) in [

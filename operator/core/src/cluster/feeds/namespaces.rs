@@ -9,7 +9,7 @@ use crds::feed::MigrationStep;
 
 use crate::cluster::Now;
 use crate::cluster::index::{Index, Reads, Selection, ValidatedNamespace, View};
-use crate::cluster::services::list_dnat_candidates;
+use crate::cluster::services::{list_dnat_candidates, list_stale_endpoints};
 use crate::feed::{AdmittedWorkload, NamespaceState, is_node_ready, remaining_node_grace};
 use crate::migration::refused_sources::list_refused_sources;
 use crate::pods::network_policies::NamespacePolicies;
@@ -191,7 +191,9 @@ fn build_state(
         &view.endpoint_slices(name),
         &list_dnat_candidates(view, name),
     );
+    let stale = if pods.is_empty() { BTreeSet::new() } else { list_stale_endpoints(view, name) };
     for service in &mut services {
+        service.skip_endpoints(|address| stale.contains(&address));
         if has_address_rules && !is_released {
             service.record_refused_sources(list_refused);
         }

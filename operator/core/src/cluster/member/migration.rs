@@ -2,7 +2,6 @@
 //! traffic.
 
 use std::collections::BTreeSet;
-use std::net::IpAddr;
 
 use crds::policy::{Action, GroupPolicy, Rule};
 use crds::v1alpha1::{
@@ -11,17 +10,15 @@ use crds::v1alpha1::{
 };
 use kube::ResourceExt;
 
-use crate::cluster::groups;
-use crate::cluster::index::{Selection, View};
+use crate::cluster::index::View;
 use crate::cluster::node_agents::has_node_placement;
+use crate::cluster::{groups, services};
 use crate::feed::{MembershipTopic, PodState, is_node_ready};
 use crate::link;
 use crate::migration::plugin_policies::{NamespacePods, REASON_NOT_ENFORCED};
 use crate::migration::{self, MigrationPlanner, pods};
 use crate::objects::conditions::{CONDITION_MIGRATED, CONDITION_STALLED, ConditionUpdate};
 use crate::objects::labels;
-use crate::pods::node_context::pod_location_for_node;
-use crate::pods::services::find_stale_endpoints;
 use crate::resources::deletion::should_leave;
 use crate::resources::group_member::pods::has_readiness_gate;
 use crate::resources::group_sharing::GroupKey;
@@ -144,7 +141,7 @@ impl AcceptedMember<'_> {
 
         let list_stale_endpoints = |step| {
             if step > MigrationStep::InboundOnly && !is_host {
-                self.list_stale_endpoints()
+                services::list_stale_endpoints(self.view, self.namespace())
             } else {
                 BTreeSet::new()
             }
@@ -256,14 +253,6 @@ impl AcceptedMember<'_> {
         let all = self.terminating.iter().chain(behind).copied().chain(unblocked);
         let running = all.filter(|pod| !pod.uses_host_network && self.view.is_on_ready_node(pod));
         running.map(|pod| pod.name.clone()).collect()
-    }
-
-    fn list_stale_endpoints(&self) -> BTreeSet<IpAddr> {
-        let pods = self.view.pods(Selection::Namespace(self.namespace())).into_iter();
-        let holders = pods.filter(|pod| pod.pod.is_some() || pod.holds_addresses());
-        let nodes = self.view.nodes().flat_map(|node| pod_location_for_node(node).node_addresses);
-        let in_use = holders.flat_map(|pod| pod.addresses.iter().copied()).chain(nodes);
-        find_stale_endpoints(self.view.endpoint_slices(self.namespace()), &in_use.collect())
     }
 
     /// Builds the conditions that name the namespaces with which the pods cannot encrypt.

@@ -74,6 +74,7 @@ impl ServiceCatalog {
             }
             let known = known.iter().flat_map(|it| &it.endpoints);
             let mut service = service.clone();
+            service.skip_endpoints(|address| stale.former_members.contains(&address));
             // Only the operator knows why a pod is unready, so keep its last choice.
             service.add_fallback_endpoints(|address| {
                 known

@@ -4,6 +4,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
 
 use crds::feed::{Endpoint, Frontend, PortMapping};
+use crds::services::EndpointState;
 use ipnet::IpNet;
 use k8s_openapi::api::core::v1::Service;
 use k8s_openapi::api::discovery::v1::EndpointSlice;
@@ -48,6 +49,20 @@ pub(super) struct PlaintextRefusal {
 }
 
 impl StreamedService {
+    /// Leaves out the endpoints whose pod `is_gone`, in each port that has another ready one.
+    ///
+    /// Kubernetes can list them for a minute after an outage of the API server. Members block such
+    /// an address, so each request to it would wait for its timeout.
+    pub fn skip_endpoints(&mut self, is_gone: impl Fn(IpAddr) -> bool) {
+        let exists = |endpoint: &Endpoint| !is_gone(endpoint.address.ip());
+        for port in self.ports.values_mut() {
+            let mut ready = port.endpoints.iter().filter(|it| it.state == EndpointState::Ready);
+            if ready.any(exists) {
+                port.endpoints.retain(exists);
+            }
+        }
+    }
+
     /// Gives each port without endpoints those of its unready ones that `is_usable` selects.
     ///
     /// A pod whose member fails becomes unready, so that clients prefer other pods. Without other

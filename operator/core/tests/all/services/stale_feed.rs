@@ -45,6 +45,14 @@ fn endpoints_on_the_roster_come_and_go() {
 }
 
 #[test]
+fn the_address_of_a_pod_that_is_gone_gets_traffic_only_without_another_endpoint() {
+    let mut state = stale_feed();
+    state.former_members.insert(address(UNKNOWN));
+    assert_eq!(refresh(&mut state, &[MEMBERS[0], UNKNOWN], true), MEMBERS[..1]);
+    assert_eq!(refresh(&mut state, &[UNKNOWN], true), [UNKNOWN]);
+}
+
+#[test]
 fn an_address_that_may_be_a_new_member_gets_no_traffic() {
     let mut state = stale_feed();
     assert!(refresh(&mut state, &[UNKNOWN], true).is_empty());
