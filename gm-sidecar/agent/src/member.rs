@@ -24,6 +24,7 @@ use gm_sidecar_member::pod::{
 use gm_sidecar_member::requirements::has_redirect_features;
 use gm_sidecar_member::{datapath, messages};
 use nix::sys::signal::{Signal, kill};
+use nix::sys::wait::{Id, WaitPidFlag, WaitStatus, waitid};
 use nix::unistd::Pid;
 use runtime::{lock, log_event};
 use serde::Deserialize;
@@ -316,6 +317,7 @@ impl Member {
                     line.clear();
                 }
                 Err(error) if error.kind() == io::ErrorKind::WouldBlock => {
+                    resume_if_stopped(child, pod);
                     missed += 1;
                     if missed == MAX_MISSED_HEARTBEATS {
                         log_event!(&messages::NODE_MEMBER_HUNG, %pod);
@@ -342,6 +344,16 @@ impl Member {
             None => format!("{pod}: {line}"),
         };
         runtime::print_error!("{line}");
+    }
+}
+
+/// Continues a member that a signal has stopped. Unlike a restart, that needs no key server.
+fn resume_if_stopped(child: &Child, pod: &impl std::fmt::Display) {
+    let pid = Pid::from_raw(child.id().cast_signed());
+    let status = waitid(Id::Pid(pid), WaitPidFlag::WSTOPPED | WaitPidFlag::WNOHANG);
+    if let Ok(WaitStatus::Stopped(_, signal)) = status {
+        tracing::warn!(%pod, %signal, "a signal has stopped a pod's member; continuing it");
+        let _ = kill(pid, Signal::SIGCONT);
     }
 }
 
@@ -390,9 +402,9 @@ mod tests {
 
     #[test]
     fn a_process_is_restarted_after_it_exits_or_hangs_and_reaped_when_stopped() {
-        // Exits on its first run, and hangs on its second. On its third, logs invalid UTF-8 and a
-        // problem.
-        const SCRIPT: &str = r#"test -e ran || exec touch ran; test -e hung || { touch hung; kill -STOP $$; }; printf '\377\n{"problem":"restarted"}\n'; exec sleep 600"#;
+        // Exits on its first run, and hangs on its second. Its third is stopped, and then logs
+        // invalid UTF-8 and a problem.
+        const SCRIPT: &str = r#"test -e ran || exec touch ran; test -e hung || { touch hung; exec sleep 600; }; kill -STOP $$; printf '\377\n{"problem":"restarted"}\n'; exec sleep 600"#;
         let directory = tempfile::tempdir().expect("a directory");
         let sandbox = serde_json::from_str(RELEASED_SANDBOX).expect("a sandbox");
         let member = Arc::new(Member::new(sandbox));
