@@ -22,6 +22,7 @@ pub(crate) enum Cause {
     CreationBackoff,
     StaleEndpoints,
     MarkedUnready,
+    StaleService,
 }
 
 /// A time in which traffic may fail if it passes `workload`, and a pod on `node` if there is one.
@@ -63,13 +64,17 @@ impl Allowances {
             }
         }
         for workload in Workload::ALL {
-            for span in history.spans(&State::MarkedUnready(workload)) {
-                this.add(
-                    Cause::MarkedUnready,
-                    span.widen(WATCH_DELAY, WATCH_DELAY),
-                    &[workload],
-                    None,
-                );
+            for (state, cause) in [
+                (State::MarkedUnready(workload), Cause::MarkedUnready),
+                (State::StaleService(workload), Cause::StaleService),
+            ] {
+                // Each deleted pod is listed for a moment, which must not excuse a rollout.
+                let is_lasting = |span: &&Span| {
+                    cause == Cause::MarkedUnready || span.end - span.start > WATCH_DELAY
+                };
+                for span in history.spans(&state).iter().filter(is_lasting) {
+                    this.add(cause, span.widen(WATCH_DELAY, WATCH_DELAY), &[workload], None);
+                }
             }
         }
         if history.has_sidecars {
@@ -86,7 +91,7 @@ impl Allowances {
         this
     }
 
-    /// Returns the causes that allow `flow` to fail in `span`, the most recent last.
+    /// Returns the causes that allow `flow` to fail in `span`, the most likely last.
     pub(crate) fn find_causes(&self, flow: Flow, span: Span) -> Vec<Cause> {
         let span = span.widen(flow.kind.recovery(), 0.0);
         let mut open: Vec<_> = self
@@ -99,6 +104,12 @@ impl Allowances {
             })
             .collect();
         open.sort_by(|a, b| a.span.start.total_cmp(&b.span.start));
+        // What is known to stop the flow comes after what may merely delay its return.
+        open.sort_by_key(|allowance| match allowance.cause {
+            Cause::Window(Window::FirewallOpened) => 2,
+            Cause::StaleService | Cause::MarkedUnready => 1,
+            _ => 0,
+        });
         open.into_iter().map(|allowance| allowance.cause).collect()
     }
 

@@ -91,6 +91,9 @@ pub(crate) enum State {
     /// Kubernetes has emptied this protected workload's Service, because it considers a node dead.
     /// It does so pod by pod, and can reach the plain twin much later or never.
     MarkedUnready(Workload),
+    /// This protected workload's Service lists an address that no pod has. Kubernetes corrects the
+    /// two copies one after the other, and a deleted pod that still runs serves only the plain one.
+    StaleService(Workload),
     /// A probe finds that nothing provides the dependency.
     Down(Dependency),
     /// A condition that reports a problem.

@@ -1,4 +1,4 @@
-//! Watches the pods and the status of getvpn's resources.
+//! Watches the pods, their Services and the status of getvpn's resources.
 
 use std::collections::BTreeSet;
 use std::fmt::Debug;
@@ -8,9 +8,11 @@ use std::time::Duration;
 use e2e::cluster::CLUSTER_CONFIG;
 use futures::StreamExt as _;
 use k8s_openapi::api::core::v1::Pod;
+use k8s_openapi::api::discovery::v1::EndpointSlice;
 use kube::api::{ApiResource, DynamicObject, GroupVersionKind};
 use kube::runtime::watcher::{self, Event};
 use kube::{Api, Resource, ResourceExt as _};
+use operator_core::pods::services::find_stale_endpoints;
 use runtime::lock;
 use serde::de::DeserializeOwned;
 use serde_json::Value;
@@ -34,6 +36,7 @@ pub(crate) fn watch(world: &World) {
         };
         tokio::select! {
             () = follow(Api::all(client.clone()), |old, new| on_pod(world, old, new)) => {}
+            () = follow(Api::all(client.clone()), |old, new| on_slice(world, old, new)) => {}
             () = follow(custom("GroupMember"), |old, new| on_status(world, old, new)) => {}
             () = follow(custom("GetVpnGroup"), |old, new| on_status(world, old, new)) => {}
             () = is_over => {}
@@ -105,6 +108,29 @@ fn on_pod(world: &World, old: Option<&Pod>, new: Option<&Pod>) {
     if let (Some(Twin::Protected), Some(workload)) = (twin, workload) {
         world.history().creations.extend(old.is_none().then_some((workload, now)));
         record_marked_pods(world, workload);
+        record_stale_services(world);
+    }
+}
+
+fn on_slice(world: &World, old: Option<&EndpointSlice>, new: Option<&EndpointSlice>) {
+    let mut slices = lock(&world.slices);
+    slices.retain(|known| old.is_none_or(|old| old.metadata.uid != known.metadata.uid));
+    slices.extend(new.cloned());
+    drop(slices);
+    record_stale_services(world);
+}
+
+fn record_stale_services(world: &World) {
+    let in_use = lock(&world.pods).iter().flat_map(addresses).collect();
+    let slices = lock(&world.slices);
+    for workload in Workload::lasting() {
+        let namespace = Some(Twin::Protected.namespace(workload.tier()));
+        let own = slices.iter().filter(|slice| {
+            slice.metadata.namespace == namespace
+                && slice.labels().get("kubernetes.io/service-name") == Some(&workload.role())
+        });
+        let holds = !find_stale_endpoints(own, &in_use).is_empty();
+        world.history().set(State::StaleService(workload), holds, world.now());
     }
 }
 

@@ -17,6 +17,7 @@ use e2e_cluster::machine::Machine;
 use e2e_cluster::record::ProcessTable;
 use e2e_cluster::topology::CONTROL_MACHINE;
 use k8s_openapi::api::core::v1::Pod;
+use k8s_openapi::api::discovery::v1::EndpointSlice;
 use k8s_openapi::jiff::Timestamp;
 use kube::ResourceExt as _;
 use operator_core::resources::group_member::pods::is_ready;
@@ -69,6 +70,7 @@ pub(crate) struct World {
     pub(crate) plugin: Mutex<PathBuf>,
     /// The pods as last seen. They stay available while the API server is down.
     pub(crate) pods: Mutex<Vec<Pod>>,
+    pub(crate) slices: Mutex<Vec<EndpointSlice>>,
     pub(crate) primary_key_server: Mutex<Option<String>>,
     history: Mutex<History>,
     start: (Instant, Timestamp),
@@ -98,6 +100,7 @@ impl World {
             cluster: Cluster::connect()?,
             output,
             pods: Mutex::default(),
+            slices: Mutex::default(),
             primary_key_server: Mutex::default(),
             history: Mutex::new(history),
             start: (Instant::now(), Timestamp::now()),

@@ -202,3 +202,12 @@ fn a_service_that_kubernetes_has_emptied_may_fail_only_meanwhile() {
         .fail(Twin::Protected, 100..110);
     assert_eq!(history.failed(), [(Check::Outage, 108.0)]);
 }
+
+#[test]
+fn a_service_that_lists_a_pod_that_is_gone_may_fail_unless_that_is_brief() {
+    for (end, expected) in [(105.0, 108.0), (101.0, 100.0)] {
+        let mut history = protected();
+        history.state(State::StaleService(Workload::Echo), 100.0, end);
+        assert_eq!(history.fail(Twin::Protected, 100..110).failed(), [(Check::Outage, expected)]);
+    }
+}
