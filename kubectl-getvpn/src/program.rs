@@ -13,7 +13,9 @@ use testbed::error::LabError;
 ///
 /// This entry point is in the library crate so that the command code is compiled only once.
 pub fn main() -> ExitCode {
-    let arguments = Arguments::from_arg_matches(&command_with_grouped_help().get_matches());
+    let lists_all = std::env::args_os().any(|argument| argument == "--help" || argument == "help");
+    let matches = command_with_grouped_help(lists_all).get_matches();
+    let arguments = Arguments::from_arg_matches(&matches);
     let arguments = arguments.unwrap_or_else(|error| error.exit());
     let has_steps = arguments.has_steps();
     match command::run(arguments) {

@@ -15,21 +15,29 @@ const TASKS: [(&str, &[&str]); 7] = [
     ("Other commands", &["lab", "completion", "version"]),
 ];
 
-pub(crate) fn command_with_grouped_help() -> Command {
+/// The commands that `-h` lists.
+const MAIN_COMMANDS: [&str; 8] =
+    ["install", "uninstall", "protect", "unprotect", "status", "edges", "diagnose", "report"];
+
+pub(crate) fn command_with_grouped_help(lists_all: bool) -> Command {
     let command = Arguments::command();
     let heading = *command.get_styles().get_header();
     let mut template = "{about}\n\n{usage-heading} {usage}\n".to_owned();
-    for (task, names) in TASKS {
+    let tasks = if lists_all { &TASKS[..] } else { &[("Main commands", &MAIN_COMMANDS[..])] };
+    for (task, names) in tasks {
         template += &format!("\n{heading}{task}:{heading:#}\n");
-        for name in names {
+        for name in *names {
             let about = command.find_subcommand(name).and_then(Command::get_about);
             let about = about.map(ToString::to_string).unwrap_or_default();
             let first_sentence = about.split(". ").next().unwrap_or_default();
             template += &format!("  {name:19}{first_sentence}\n");
         }
     }
+    if !lists_all {
+        template += "\n`kubectl getvpn --help` lists all commands.\n";
+    }
     command.help_template(format!(
-        "{template}\n{heading}Options:{heading:#}\n{{options}}{{after-help}}"
+        "{template}\n{heading}Global options:{heading:#}\n{{options}}{{after-help}}"
     ))
 }
 

@@ -10,6 +10,7 @@ use super::table::{OutputFormat, OutputFormatParser};
 
 /// kubectl-compatible flags that select the cluster and namespace.
 #[derive(clap::Args, Clone, Debug, Default)]
+#[command(next_help_heading = "Global options")]
 pub struct ClusterArguments {
     /// Kubeconfig file; by default the files in KUBECONFIG, or else ~/.kube/config
     #[arg(long, global = true, value_name = "FILE", value_hint = clap::ValueHint::AnyPath)]

@@ -50,6 +50,11 @@ fn help_shows_examples_and_version_is_one_line() {
             && help.contains("kubectl getvpn lab demo")
     );
     assert!(help.contains("Exit codes"));
+    let (_, short, _) = run(&["-h"]);
+    assert!(short.contains("\n  diagnose ") && !short.contains("\n  preflight "), "{short}");
+    let (_, protect, _) = run(&["protect", "-h"]);
+    let (own, global) = protect.split_once("Global options:").expect(&protect);
+    assert!(own.contains("--dry-run") && global.contains("--kubeconfig"), "{protect}");
     let (code, version, _) = run(&["version", "--client"]);
     assert_eq!(code, 0);
     assert_eq!(version.lines().count(), 1, "{version}");
