@@ -109,6 +109,12 @@ pub async fn run(arguments: Arguments) -> anyhow::Result<()> {
         serving = serving_certificates::start(&context.client, &context.arguments, &mut tasks) => serving,
         () = async { shutdown.clone().wait().await } => return Ok(()),
     };
+    // Members also reach replicas that are not ready, so none may answer from an incomplete cache.
+    tokio::select! {
+        () = context.cache.wait_until_synced() => {}
+        Some(result) = tasks.join_next() => return Err(unexpected_exit_error("a watch", result)),
+        () = async { shutdown.clone().wait().await } => return Ok(()),
+    }
     let feeds = start_endpoints(&context, &serving, &shutdown, &mut servers).await?;
     health.unblock_readiness("endpoints");
     let mut leader_task =
@@ -253,7 +259,6 @@ async fn run_leader_election(
             arguments.lease_duration_seconds,
         )),
     };
-    context.cache.wait_until_synced().await;
     let mut leader_tasks: Option<controllers::LeaderTasks> = None;
     loop {
         let is_leading = leader_tasks.is_some();

@@ -9,6 +9,7 @@ pub mod api_timeout;
 pub mod clock;
 pub mod entropy;
 pub mod exit;
+pub mod happy_eyeballs;
 pub mod http_client;
 pub mod pem;
 #[cfg(target_os = "linux")]

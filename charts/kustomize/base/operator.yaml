@@ -615,6 +615,8 @@ metadata:
     app.kubernetes.io/managed-by: Kustomize
 spec:
   type: ClusterIP
+  # After an outage of the API server, Kubernetes marks healthy pods as not ready, and can take minutes to list them again.
+  publishNotReadyAddresses: true
   selector:
     app.kubernetes.io/name: getvpn
     app.kubernetes.io/component: operator

@@ -190,6 +190,7 @@ fn probes_and_services_name_ports_that_the_container_has() {
     }
     let enrolment = find_object(&objects, "Service", "getvpn-enrolment");
     assert_eq!(enrolment["spec"]["ports"][0]["port"], 10251);
+    assert_eq!(enrolment["spec"]["publishNotReadyAddresses"], true);
 }
 
 #[test]

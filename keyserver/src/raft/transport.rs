@@ -3,7 +3,6 @@
 
 pub(super) mod connection;
 pub(super) mod frame;
-mod happy_eyeballs;
 mod network;
 mod peer_addresses;
 mod peers;

@@ -24,6 +24,8 @@ metadata:
   {{- include "getvpn.metadata" . | nindent 2 }}
 spec:
   type: ClusterIP
+  # After an outage of the API server, Kubernetes marks healthy pods as not ready, and can take minutes to list them again.
+  publishNotReadyAddresses: true
   selector:
     {{- include "getvpn.operatorSelector" . | nindent 4 }}
   ports:

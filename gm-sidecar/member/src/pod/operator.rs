@@ -19,6 +19,7 @@ use http_body_util::{BodyExt, Full, Limited};
 use hyper::body::{Bytes, Incoming};
 use hyper::upgrade::Upgraded;
 use hyper_util::rt::TokioIo;
+use runtime::happy_eyeballs::connect_any_with;
 use runtime::{lock, pem};
 use rustls::ClientConfig;
 use rustls_pki_types::ServerName;
@@ -37,6 +38,9 @@ use crate::kernel::network;
 
 /// Timeout for the TCP connection and the TLS handshake.
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(5);
+/// The Service also leads to replicas that start, stop or are on a dead node. Each attempt may
+/// reach another one.
+const CONNECT_ATTEMPTS: usize = 5;
 /// Timeout for the operator's response. For a long poll, the poll duration is added.
 const RESPONSE_TIMEOUT: Duration = Duration::from_secs(15);
 /// Idle time before TCP keepalive probes start. The probes detect a dead operator node during long
@@ -265,7 +269,11 @@ impl OperatorClient {
         let config = build_tls_config(&trust, &pinned)
             .map_err(|error| failed_at(pod_layout::TRUST_FILE, &error))?;
         let connect = async {
-            let stream = open_socket_with_fwmark(endpoint, self.mark)?.connect(endpoint).await?;
+            let open = |address| {
+                let socket = open_socket_with_fwmark(address, self.mark);
+                async move { socket?.connect(address).await }
+            };
+            let stream = connect_any_with(&[endpoint; CONNECT_ATTEMPTS], open).await?;
             TlsConnector::from(config).connect(name, stream).await
         };
         match tokio::time::timeout(CONNECT_TIMEOUT, connect).await {
@@ -388,7 +396,7 @@ mod tests {
 
     use super::*;
     use crate::test_support::mock_operator;
-    use crate::test_support::test_netns::{in_new_netns, ip, runtime};
+    use crate::test_support::test_netns::{in_new_netns, ip, nft, runtime};
 
     #[tokio::test]
     async fn notifies_watchers_when_endpoint_address_changes() {
@@ -451,6 +459,26 @@ mod tests {
                 let operator = OperatorClient::new(directory.path(), 0, OperatorTrust::default());
                 let next_hops = operator.post::<String>("/", &(), Duration::ZERO).await;
                 assert_eq!(next_hops.expect("an answer").as_deref(), Some("10.0.0.148"));
+            });
+        });
+    }
+
+    #[test]
+    #[ignore = "needs root"]
+    fn reaches_the_one_replica_that_works() {
+        in_new_netns(|| {
+            ip("link set lo up");
+            runtime().block_on(async {
+                let directory = tempfile::tempdir().expect("temporary directory");
+                mock_operator::start(directory.path(), Router::new().fallback(async || "7")).await;
+                // The Service leads first to a dead node, and then to a replica that starts.
+                nft("table ip service {
+                    chain nat { type nat hook output priority -100;
+                        ip protocol tcp dnat to numgen inc mod 3 map { 0: 127.0.0.2, 1: 127.0.0.3, 2: 127.0.0.1 }; }
+                    chain dead { type filter hook input priority 0; ip daddr 127.0.0.2 drop; }; }");
+                let operator = OperatorClient::new(directory.path(), 0, OperatorTrust::default());
+                let response = operator.post::<u32>("/", &(), Duration::ZERO).await;
+                assert_eq!(response.expect("an answer"), Some(7));
             });
         });
     }

@@ -12,6 +12,7 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use prometheus_client::metrics::counter::Counter;
+use runtime::happy_eyeballs::connect_any;
 use runtime::log_event;
 use rustls::ClientConfig;
 use rustls_pki_types::ServerName;
@@ -20,7 +21,6 @@ use tokio::task::JoinHandle;
 use tokio_rustls::TlsConnector;
 
 use super::connection::{Connection, configure_socket};
-use super::happy_eyeballs::connect_any;
 use super::resolver::Resolver;
 use super::stats::TrafficCounter;
 use crate::{certificates, messages};

@@ -13,14 +13,25 @@ const CONNECTION_ATTEMPT_DELAY: Duration = Duration::from_millis(200);
 
 /// Returns the first connection that succeeds. Attempts start in the order of `addresses` and run
 /// concurrently (RFC 8305 §5).
-pub(super) async fn connect_any(addresses: &[SocketAddr]) -> io::Result<TcpStream> {
+pub async fn connect_any(addresses: &[SocketAddr]) -> io::Result<TcpStream> {
+    connect_any_with(addresses, TcpStream::connect).await
+}
+
+/// Like [`connect_any`], for callers that set up their own sockets.
+pub async fn connect_any_with<F>(
+    addresses: &[SocketAddr],
+    connect: impl Fn(SocketAddr) -> F,
+) -> io::Result<TcpStream>
+where
+    F: Future<Output = io::Result<TcpStream>> + Send + 'static,
+{
     let mut remaining = addresses.iter().copied();
     let mut attempts = JoinSet::new();
     let mut last_error =
         io::Error::new(io::ErrorKind::NotFound, "the host name resolved to no addresses");
     loop {
         if let Some(address) = remaining.next() {
-            attempts.spawn(TcpStream::connect(address));
+            attempts.spawn(connect(address));
         }
         tokio::select! {
             Some(result) = attempts.join_next() => match result? {
@@ -37,7 +48,6 @@ pub(super) async fn connect_any(addresses: &[SocketAddr]) -> io::Result<TcpStrea
 mod tests {
     use tokio::net::{TcpListener, TcpSocket};
 
-    use super::super::persistent_connection::CONNECT_TIMEOUT;
     use super::*;
 
     /// Returns an address at which connection attempts hang because the listen backlog is full.
@@ -62,7 +72,7 @@ mod tests {
         tokio::time::pause();
         let started = tokio::time::Instant::now();
         let stream = connect_any(&[first, second]).await;
-        assert!((CONNECTION_ATTEMPT_DELAY..CONNECT_TIMEOUT).contains(&started.elapsed()));
+        assert!((CONNECTION_ATTEMPT_DELAY..Duration::from_secs(1)).contains(&started.elapsed()));
         assert_eq!(stream.expect("connected").peer_addr().ok(), Some(second));
     }
 
