@@ -73,8 +73,8 @@ Exit codes: 0 success, 1 error, 2 usage or environment, 3 checks failed.";
 /// Arguments that describe the packet for `explain`.
 #[derive(clap::Args, Debug)]
 pub struct PacketArgs {
-    /// Source address. On a cluster, this can also be a pod or workload: NAME, KIND/NAME or
-    /// NAMESPACE/KIND/NAME
+    /// Source address. On a cluster, this can also be a pod or workload: NAME, KIND/NAME,
+    /// NAMESPACE/KIND/NAME, or NAMESPACE/NAME as `edges` prints it
     pub source: String,
     /// Destination address. On a cluster, this can also be a pod, workload or Service
     pub destination: String,

@@ -29,6 +29,11 @@ pub enum ClusterError {
         "getvpn is not installed in the cluster at {0}; check --context, or run `kubectl getvpn install`"
     )]
     NotInstalled(String),
+    /// The API server refused a request, and the command had no way around it.
+    #[error(
+        "{0}; ask the cluster's administrator. `kubectl auth can-i --list` shows what you may do"
+    )]
+    Forbidden(Box<Self>),
     /// An error in one of the clusters that a command names.
     #[error("{0}: {1}")]
     InCluster(String, Box<Self>),
@@ -127,6 +132,13 @@ impl ClusterError {
             }
             other => other,
         }
+    }
+
+    pub(crate) fn missing_namespace(name: &str) -> Self {
+        Self::Usage(format!(
+            "there is no namespace `{}`; `kubectl get namespaces` lists all namespaces",
+            name.escape_debug()
+        ))
     }
 
     /// Returns a closure that wraps a Kubernetes error with the failed operation.

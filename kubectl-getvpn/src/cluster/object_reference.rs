@@ -10,6 +10,8 @@ use kube::api::{ApiResource, DynamicObject, ListParams};
 use kube::core::Selector;
 use kube::{Api, Resource, ResourceExt};
 use operator_core::objects::labels;
+use operator_core::pods::namespace_protection::has_dns_label_chars;
+use operator_core::resources::group_member::pods::{is_finished_or_terminating, workload_name};
 
 use super::connection::{Connection, NamespacedResource};
 use super::error::{ClusterError, is_forbidden};
@@ -191,24 +193,49 @@ pub async fn resolve_pod(connection: &Connection, text: &str) -> Result<String, 
     }
 }
 
-/// Returns the name of a pod selected by a workload or Service.
-async fn resolve_workload_pod(
+/// Resolves `NAMESPACE/WORKLOAD`, as `edges` prints it, to one of the workload's pods. Returns
+/// `None` for other references, and if no such pod runs.
+pub async fn resolve_edge_name(
     connection: &Connection,
-    kind: &str,
-    name: &str,
-) -> Result<String, ClusterError> {
-    let resource = match kind {
+    text: &str,
+) -> Result<Option<Pod>, ClusterError> {
+    let Some((namespace, name)) = text.split_once('/') else {
+        return Ok(None);
+    };
+    let is_kind = namespace == "host"
+        || matches_kind::<Pod>(namespace, "po")
+        || find_workload_kind(namespace).is_some();
+    if is_kind || name.contains('/') || !has_dns_label_chars(namespace) {
+        return Ok(None);
+    }
+    let operation = format!("list the pods of {text}");
+    let mut pods: Vec<Pod> = connection.with_namespace(namespace).list(None, &operation).await?;
+    pods.retain(|pod| workload_name(pod) == name && !is_finished_or_terminating(pod));
+    Ok(pods.into_iter().min_by_key(|pod| (!member::has_running_member(pod), pod.name_any())))
+}
+
+fn find_workload_kind(kind: &str) -> Option<ApiResource> {
+    Some(match kind {
         _ if matches_kind::<Deployment>(kind, "deploy") => ApiResource::erase::<Deployment>(&()),
         _ if matches_kind::<StatefulSet>(kind, "sts") => ApiResource::erase::<StatefulSet>(&()),
         _ if matches_kind::<DaemonSet>(kind, "ds") => ApiResource::erase::<DaemonSet>(&()),
         _ if matches_kind::<ReplicaSet>(kind, "rs") => ApiResource::erase::<ReplicaSet>(&()),
         _ if matches_kind::<Job>(kind, "job") => ApiResource::erase::<Job>(&()),
         _ if matches_kind::<Service>(kind, "svc") => ApiResource::erase::<Service>(&()),
-        _ => {
-            return Err(ClusterError::Usage(format!(
-                "unsupported kind in `{kind}/{name}`; use pod, deployment, statefulset, daemonset, replicaset, job or service, as in `deployment/NAME`"
-            )));
-        }
+        _ => return None,
+    })
+}
+
+/// Returns the name of a pod selected by a workload or Service.
+async fn resolve_workload_pod(
+    connection: &Connection,
+    kind: &str,
+    name: &str,
+) -> Result<String, ClusterError> {
+    let Some(resource) = find_workload_kind(kind) else {
+        return Err(ClusterError::Usage(format!(
+            "unsupported kind in `{kind}/{name}`; use pod, deployment, statefulset, daemonset, replicaset, job or service, as in `deployment/NAME`"
+        )));
     };
     let client = connection.client.clone();
     let namespace = &connection.namespace;

@@ -67,12 +67,7 @@ pub struct ProtectRequest<'a> {
 
 /// Returns a namespace, or a usage error if it does not exist.
 pub async fn get_namespace(connection: &Connection, name: &str) -> Result<Namespace, ClusterError> {
-    let missing = || {
-        ClusterError::Usage(format!(
-            "there is no namespace `{}`; create it first",
-            name.escape_debug()
-        ))
-    };
+    let missing = || ClusterError::missing_namespace(name);
     if !has_dns_label_chars(name) {
         return Err(missing());
     }

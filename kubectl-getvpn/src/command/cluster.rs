@@ -106,6 +106,9 @@ fn with_session(
             {
                 Err(ClusterError::NotInstalled(connection.server.clone()).into())
             }
+            Err(CommandError::Cluster(error)) if error.is_forbidden() => {
+                Err(ClusterError::Forbidden(error.into()).into())
+            }
             Err(CommandError::Cluster(error)) => {
                 Err(error.with_server_url(&connection.server).into())
             }

@@ -161,6 +161,8 @@ fn resolves_pod_and_workload_references() {
     let (code, _, stderr) = run(&server, &["encrypt-status", "node/one"]);
     assert_eq!(code, 2);
     assert!(stderr.contains("unsupported kind"), "{stderr}");
+    let (_, _, stderr) = run(&server, &["explain", "shop/web-1", "10.0.0.1", "-n", "other"]);
+    assert!(stderr.contains("pod `web-1` has no address yet"), "{stderr}");
 }
 
 #[test]
@@ -277,7 +279,7 @@ fn api_errors_are_printed_without_debug_formatting() {
     });
     let (code, _, stderr) = run(&server, &["groups"]);
     assert_eq!(code, 1);
-    assert_eq!(stderr, "error: cannot list groups: groups are forbidden\n");
+    assert!(stderr.starts_with("error: cannot list groups: groups are forbidden; ask"), "{stderr}");
     // Bind a port without listening, so that connections to it are refused.
     let port = socket2::Socket::new(socket2::Domain::IPV4, socket2::Type::STREAM, None);
     let port = port.expect("a socket");

@@ -151,6 +151,9 @@ async fn resolve_address_and_pod(
     if let Ok(address) = text.parse() {
         return Ok((address, find_pod_by_ip(connection, address).await?));
     }
+    if let Some(pod) = object_reference::resolve_edge_name(connection, text).await? {
+        return pair_with_address(pod);
+    }
     let (namespaced, text) = split_namespace(connection, text);
     if let Some(host) = object_reference::resolve_host(&namespaced, text).await? {
         let rejected = || ClusterError::Usage(format!("the operator has not accepted `{text}`"));
@@ -160,8 +163,13 @@ async fn resolve_address_and_pod(
         ));
     }
     let name = object_reference::resolve_pod(&namespaced, text).await?;
-    let pod: Pod =
+    let pod =
         object_reference::get_object(&namespaced, "pod", &name, "it was just deleted").await?;
+    pair_with_address(pod)
+}
+
+fn pair_with_address(pod: Pod) -> Result<(IpAddr, Option<Pod>), ClusterError> {
+    let name = pod.name_any();
     match pod_ip_addresses(&pod).first() {
         Some(address) => Ok((*address, Some(pod))),
         None => Err(ClusterError::Usage(format!(

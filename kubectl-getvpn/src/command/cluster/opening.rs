@@ -41,7 +41,7 @@ impl ClusterSession {
         let list = build_opening(connection, &policies, &group, joining).await?;
         if list["items"] == json!([]) {
             runtime::print_error!(
-                "note: found no policy of Calico, Cilium, Antrea, Amazon or `policy.networking.k8s.io`; docs/requirements.md lists the ports to allow in others"
+                "note: found no policy of Calico, Cilium, Antrea, Amazon or `policy.networking.k8s.io`; docs/guide/requirements.md lists the ports to allow in others"
             );
         }
         try_print!("{}", render_structured(self.output, &list));

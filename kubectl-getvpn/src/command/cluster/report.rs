@@ -63,11 +63,15 @@ impl ClusterSession {
         let traffic = fetch_traffic(&scope, &members).await?;
         let mut text = render_summary(&traffic, history.as_ref());
         let was_yes = history.iter().all(|past| past.answer() == Answer::Yes);
+        let is_yes = was_yes && traffic.judgement.answer == Answer::Yes;
         let has_passed = match arguments.check {
             None => true,
-            Some(Check::Members) => was_yes && traffic.judgement.answer == Answer::Yes,
+            Some(Check::Members) => is_yes,
             Some(Check::All) => was_yes && traffic.has_passed(),
         };
+        if is_yes && !has_passed {
+            text += "The check fails although the verdict is yes: it also needs counts from every member, and an exception for all plaintext across the border. --check=members needs only the verdict.\n";
+        }
         match self.output {
             OutputFormat::File(path) => {
                 let report = Report::fetch(&scope, &members, traffic, history).await;

@@ -23,10 +23,7 @@ impl ClusterSession {
                 if status.code == 404
                     && status.details.as_ref().is_some_and(|it| it.name == *name) =>
             {
-                Err(ClusterError::Usage(format!(
-                    "there is no namespace `{}`; `kubectl get namespaces` lists all namespaces",
-                    name.escape_debug()
-                )))
+                Err(ClusterError::missing_namespace(name))
             }
             Err(error @ kube::Error::Service(_)) => {
                 Err(ClusterError::wrap_api_error("read the namespace")(error))
