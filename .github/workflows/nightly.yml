@@ -42,7 +42,7 @@ jobs:
         run: |
           export PATH="$PWD/target/plugin/bin:$PATH"
           kubectl get getvpngroups,groupmembers --all-namespaces
-          sed -n '/^## Rehearse/,$s/^\$ //p' docs/tutorial/first-group.md | bash -ex
+          sed -n '/^## Rehearse/,$s/^\$ //p' docs/guide/quickstart.md | bash -ex
 
   search:
     runs-on: ubuntu-24.04

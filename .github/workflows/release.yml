@@ -129,7 +129,7 @@ jobs:
           kind load image-archive "getvpn-images-$version-amd64.tar"
           kubectl getvpn install --chart "getvpn-$version.tgz" -- --set global.imagesOnNodes=true
       - name: Run the commands of the quickstart
-        run: sed -n '/^## Rehearse/,$s/^\$ //p' docs/tutorial/first-group.md | bash -ex
+        run: sed -n '/^## Rehearse/,$s/^\$ //p' docs/guide/quickstart.md | bash -ex
 
   publish:
     needs: [test, all, build, demo, quickstart]

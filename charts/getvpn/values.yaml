@@ -39,7 +39,7 @@ groupNamespaces: []
 defaultKeying: Group
 
 # Namespaces that the operator encrypts by itself, also those that are created later. It needs `nodeAgent.enabled` and
-# `defaultKeying: Pairs`. No change of these values turns encryption off; see docs/how-to/encrypt-a-cluster.md.
+# `defaultKeying: Pairs`. No change of these values turns encryption off; see docs/guide/protect.md.
 protect:
   # Cover all namespaces, except `kube-system`, `kube-public`, `kube-node-lease` and the operator's.
   all: false
@@ -165,7 +165,7 @@ groupMember:
 # Sidecar injection.
 injection:
   # Injection mode. With `Webhook`, the operator injects the sidecar when a pod is created. With `Manual`, no webhook is
-  # registered and you add the sidecar to your manifests; see docs/how-to/install-with-helm.md.
+  # registered and you add the sidecar to your manifests; see docs/reference/pods.md.
   mode: Webhook
   # Failure policy for new pods in injection-enabled namespaces while the webhook is unavailable. `Fail` rejects the
   # pod, and its controller retries. `Ignore` creates the pod without a sidecar, unless `injection.policy` rejects it.
@@ -204,7 +204,7 @@ nodeAgent:
   # SELinux options of the agents. Nodes that enforce SELinux need `{type: spc_t}`, or `{type: super_t}` on Bottlerocket.
   seLinuxOptions: {}
   # Resource requests and limits. All members on a node run in the agent's container. The default is for 90
-  # members. During an upgrade, a node needs room for two agents; see docs/requirements.md.
+  # members. During an upgrade, a node needs room for two agents; see docs/guide/requirements.md.
   resources:
     requests:
       cpu: 200m

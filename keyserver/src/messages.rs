@@ -62,7 +62,7 @@ runtime::messages! {
         code: "quorum_lost",
         severity: Warning,
         text: "quorum lost: no new keys are created, and members register with the existing keys until these expire",
-        advice: "See [the key servers have no primary](../how-to/runbooks/no-primary.md).",
+        advice: "See [the key servers have no primary](../how-to/runbooks/index.md#no-primary-key-server).",
         cisco: "`COOP_KS_UNREACH`",
         kubernetes: "condition `KeyServersAvailable` of the group",
     }
@@ -79,7 +79,7 @@ runtime::messages! {
         severity: Warning,
         text: "this machine was suspended or its clock jumped forward: the primary replaces all keys and sends members the group's time",
         advice: "A virtual machine is suspended while it is saved, copied or moved. See [packets \
-                 outside of the window of pseudotime](../how-to/runbooks/pseudotime-drift.md).",
+                 outside of the window of pseudotime](../how-to/runbooks/index.md#packets-outside-of-the-time-window).",
         cisco: "",
         kubernetes: "Event `RekeySent` of the group",
     }
@@ -129,7 +129,7 @@ runtime::messages! {
         code: "rekey_unconfirmed",
         severity: Warning,
         text: "members did not confirm a rekey and may still use the old keys",
-        advice: "`silent` is the number of members that did not confirm. See [rekeys are not acknowledged](../how-to/runbooks/rekey-unacknowledged.md).",
+        advice: "`silent` is the number of members that did not confirm. See [rekeys are not acknowledged](../how-to/runbooks/index.md#rekeys-not-acknowledged).",
         cisco: "",
         kubernetes: "",
     }
@@ -147,7 +147,7 @@ runtime::messages! {
         text: "a member's time is ahead of this key server's: all members get the group's time in a rekey",
         advice: "The key server's machine was suspended, or the member's clock is fast. See \
                  [packets outside of the window of \
-                 pseudotime](../how-to/runbooks/pseudotime-drift.md).",
+                 pseudotime](../how-to/runbooks/index.md#packets-outside-of-the-time-window).",
         cisco: "",
         kubernetes: "Event `RekeySent` of the group",
     }
@@ -159,7 +159,7 @@ runtime::messages! {
                  `proposal`, `capabilities`, `encapsulation`, `anti_replay`, `rekey_transport`, \
                  `no_keys`, `too_often`, `no_quorum`, `sender_ids`, `full`, `timed_out` or \
                  `internal`. See [members are not \
-                 registered](../how-to/runbooks/members-unregistered.md).",
+                 registered](../how-to/runbooks/index.md#members-not-registered).",
         cisco: "`KS_BAD_ID` (`group_not_found`), `UNAUTHORIZED_IDENTITY` (`identity`), `UNAUTHORIZED_IPADDR` (`address`), \
                 `KS_GM_REVOKED` (`evicted`), `KS_GM_REJECTS_SA_PAYLOAD` (`capabilities`)",
         kubernetes: "condition `Registered` of the GroupMember, Event `NotRegistered` of the pod",
@@ -244,7 +244,7 @@ runtime::messages! {
         severity: Info,
         text: "rekey delivered",
         advice: "`silent` is the number of members that did not acknowledge the rekey. See \
-                 [members do not acknowledge rekeys](../how-to/runbooks/rekey-unacknowledged.md).",
+                 [members do not acknowledge rekeys](../how-to/runbooks/index.md#rekeys-not-acknowledged).",
         cisco: "",
         kubernetes: "Event `RekeyIncomplete` of the group when members are silent",
     }
@@ -252,7 +252,7 @@ runtime::messages! {
         code: "rekey_plan_failed",
         severity: Warning,
         text: "a rekey could not be planned; retrying",
-        advice: "See [the next rekey is overdue](../how-to/runbooks/rekey-overdue.md).",
+        advice: "See [the next rekey is overdue](../how-to/runbooks/index.md#rekey-overdue).",
         cisco: "",
         kubernetes: "condition `KeysCurrent` of the group",
     }
@@ -320,7 +320,7 @@ runtime::messages! {
         severity: Warning,
         text: "a key server cannot be reached",
         advice: "`why` gives the cause. See [one more lost key server ends the \
-                 quorum](../how-to/runbooks/quorum-at-risk.md).",
+                 quorum](../how-to/runbooks/index.md#quorum-at-risk).",
         cisco: "`cgmGdoiKeyServerPeerUnreachable`, `COOP_KS_UNREACH`",
         kubernetes: "condition `KeyServersAvailable` of the group",
     }
@@ -396,7 +396,7 @@ runtime::messages! {
         code: "not_cooperating",
         severity: Info,
         text: "this key server is waiting for the Raft cluster",
-        advice: "`what` describes what the key server is waiting for. See [the key servers have no primary](../how-to/runbooks/no-primary.md).",
+        advice: "`what` describes what the key server is waiting for. See [the key servers have no primary](../how-to/runbooks/index.md#no-primary-key-server).",
         cisco: "",
         kubernetes: "condition `KeyServersAvailable` of the group",
     }

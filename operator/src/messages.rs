@@ -61,7 +61,7 @@ runtime::messages! {
         severity: Warning,
         text: "no rule encrypts the traffic of some member pods",
         advice: "The Event lists the pods and their addresses. See [pods that no rule \
-                 encrypts](../how-to/troubleshoot.md#pods-that-no-rule-encrypts).",
+                 encrypts](../how-to/own-resources.md#pods-that-no-rule-encrypts).",
         cisco: "",
         kubernetes: "condition `TrafficInClear` of the GroupMember",
     }
@@ -114,7 +114,7 @@ runtime::messages! {
         code: "MigrationFailed",
         severity: Warning,
         text: "pods failed after they started to encrypt",
-        advice: "The Event lists the pods. See [when a step fails](../how-to/migrate-from-clear.md#when-a-step-fails).",
+        advice: "The Event lists the pods. See [when a step fails](../reference/migration.md#when-a-step-fails).",
         cisco: "",
         kubernetes: "conditions `Migrated` and `Stalled` of the GroupMember",
     }
@@ -155,7 +155,7 @@ runtime::messages! {
         code: "QuorumLost",
         severity: Warning,
         text: "the key servers lost their quorum",
-        advice: "See [the key servers have no primary](../how-to/runbooks/no-primary.md).",
+        advice: "See [the key servers have no primary](../how-to/runbooks/index.md#no-primary-key-server).",
         cisco: "",
         kubernetes: "condition `KeyServersAvailable` of the group",
     }
@@ -187,7 +187,7 @@ runtime::messages! {
         code: "RekeyIncomplete",
         severity: Warning,
         text: "not every member acknowledged a rekey",
-        advice: "See [members do not acknowledge rekeys](../how-to/runbooks/rekey-unacknowledged.md).",
+        advice: "See [members do not acknowledge rekeys](../how-to/runbooks/index.md#rekeys-not-acknowledged).",
         cisco: "",
         kubernetes: "`status.keys.lastRekeyAcknowledged` of the group",
     }
@@ -195,7 +195,7 @@ runtime::messages! {
         code: "RekeyOverdue",
         severity: Warning,
         text: "a group was not rekeyed in time",
-        advice: "See [the next rekey is overdue](../how-to/runbooks/rekey-overdue.md).",
+        advice: "See [the next rekey is overdue](../how-to/runbooks/index.md#rekey-overdue).",
         cisco: "",
         kubernetes: "condition `KeysCurrent` of the group",
     }
@@ -295,7 +295,7 @@ runtime::messages! {
         code: "NotRegistered",
         severity: Warning,
         text: "the member of a pod has no keys for a group yet",
-        advice: "The Event gives the cause. See [members are not registered](../how-to/runbooks/members-unregistered.md).",
+        advice: "The Event gives the cause. See [members are not registered](../how-to/runbooks/index.md#members-not-registered).",
         cisco: "",
         kubernetes: "condition `Registered` of the GroupMember",
     }

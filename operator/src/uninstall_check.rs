@@ -36,7 +36,7 @@ pub(crate) async fn run(client: &Client, arguments: &Arguments) -> anyhow::Resul
         "uninstalling would cut off the member pods in these namespaces: {}\n\
          Run `kubectl getvpn uninstall`, which unprotects them first. \
          To keep getvpn, run `helm rollback` to the current revision, because Helm has marked the \
-         release as uninstalling. See docs/how-to/uninstall.md.",
+         release as uninstalling. See docs/guide/upgrade.md#uninstall.",
         counts.collect::<Vec<_>>().join(", ")
     )
 }

@@ -94,7 +94,8 @@ fn dashboard_queries_only_exported_series_and_panels_do_not_overlap() {
 #[test]
 fn every_alert_has_severity_description_and_runbook() {
     let alerts = alerts();
-    let list = fs::read_to_string(repo_root().join("docs/how-to/monitor.md")).expect("the list");
+    let directory = repo_root().join("docs/how-to/runbooks");
+    let runbooks = fs::read_to_string(directory.join("index.md")).expect("the runbooks");
     let mut pages = BTreeSet::new();
     for rule in rules(&alerts) {
         let name = rule["alert"].as_str().expect("a name");
@@ -105,16 +106,14 @@ fn every_alert_has_severity_description_and_runbook() {
         }
         let url = rule["annotations"]["runbook_url"].as_str().expect("a page");
         let page = url.strip_prefix("RUNBOOKS/").expect("the URL starts with RUNBOOKS/");
-        let text = fs::read_to_string(repo_root().join("docs/how-to/runbooks").join(page))
+        let link = fs::read_to_string(directory.join(page))
             .unwrap_or_else(|error| panic!("{name}: {page}: {error}"));
-        assert!(text.contains(name), "{page} does not name {name}");
-        assert!(
-            list.contains(&format!("[{name}](runbooks/{page})")),
-            "{name} does not link to {page} in monitor.md"
-        );
+        let title = link.split(['[', ']']).nth(1).expect("a link");
+        let runbook = runbooks.split("\n## ").find(|section| section.lines().next() == Some(title));
+        assert!(runbook.is_some_and(|text| text.contains(name)), "`{title}` does not name {name}");
         pages.insert(page.to_owned());
     }
-    let known = fs::read_dir(repo_root().join("docs/how-to/runbooks")).expect("pages");
+    let known = fs::read_dir(&directory).expect("pages");
     for entry in known {
         let file = entry.expect("a page").file_name().display().to_string();
         assert!(

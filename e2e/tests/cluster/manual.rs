@@ -7,10 +7,10 @@ use e2e::cluster::{Cluster, TOOLS_IMAGE};
 use e2e::manual::{commands_with_output, matches_shown_output, run_script, section};
 use e2e_cluster::kubectl::{helm_path, kubectl_path};
 
-const INSTALL_PAGE: &str = include_str!("../../../docs/how-to/install-with-helm.md");
-const QUICKSTART_PAGE: &str = include_str!("../../../docs/tutorial/first-group.md");
+const INSTALL_PAGE: &str = include_str!("../../../docs/guide/install.md");
+const QUICKSTART_PAGE: &str = include_str!("../../../docs/guide/quickstart.md");
 const RESTORE_PAGE: &str = include_str!("../../../docs/how-to/backup-and-restore.md");
-const NODE_PAGE: &str = include_str!("../../../docs/how-to/pods-without-privilege.md");
+const NODE_PAGE: &str = include_str!("../../../docs/how-to/own-resources.md");
 
 const TYPE_PASSPHRASE: &str = "exec <<<'the passphrase of the signing key'\n";
 
@@ -52,8 +52,8 @@ fn follow_quickstart(cluster: &Cluster, first: &str, next: &str) {
 pub(crate) fn follow_pages_from_installation_to_node_mode(cluster: &Cluster) {
     let install = [
         "helm package \"$REPOSITORY/charts/getvpn\"\n",
-        &section(INSTALL_PAGE, "Helm", "Without Helm", "sh"),
-        &section(NODE_PAGE, "1. Install the agents", "2. Choose the pods", "sh"),
+        &section(INSTALL_PAGE, "Helm", "", "sh"),
+        &section(NODE_PAGE, "Add node agents later", "Remove the node agents", "sh"),
     ];
     run(cluster, &install.concat()).expect("installed");
     follow_quickstart(cluster, "Install", "Unprotect");
@@ -64,6 +64,9 @@ pub(crate) fn follow_pages_from_installation_to_node_mode(cluster: &Cluster) {
           kubectl getvpn $command cluster -n shop
         done
         kubectl getvpn status -n shop | grep 'Keying *Pairs$'
+        kubectl getvpn explain front/web shop/api | grep encrypts
+        kubectl getvpn unprotect namespace shpo 2>errors && exit 1
+        grep 'kubectl get namespaces' errors
         kubectl getvpn protect namespace front shop data --keying group --timeout 2m
         kubectl getvpn status -n shop | grep 'Keying *Group$'
         "#,

@@ -22,7 +22,7 @@ use crate::node_members::{add_node_group_member, group_label_for_node};
 use crate::pre_shared_keys::code_blocks;
 
 const TIMEOUT: Duration = Duration::from_secs(400);
-const UPGRADE_GUIDE: &str = include_str!("../../../docs/how-to/upgrade.md");
+const UPGRADE_GUIDE: &str = include_str!("../../../docs/guide/upgrade.md");
 
 /// The shell of a user who upgrades. It runs in the directory with the new release's files and has
 /// the new plugin on its PATH.
@@ -319,7 +319,7 @@ fn upgrade_and_roll_back(shell: &UpgradeShell<'_>, old: &str, has_agents: bool) 
     let cluster = namespace.cluster;
     let new = &shell.version;
     let blocks = code_blocks(UPGRADE_GUIDE, namespace, "sh");
-    let [chart, key_servers, sidecars, rollback, _pause] = blocks.as_slice() else {
+    let [chart, key_servers, sidecars, rollback, _uninstall] = blocks.as_slice() else {
         panic!("expected five shell blocks in the guide: {blocks:?}");
     };
     let pair = MemberPair { namespace, names: ["left", "right"], port: 7000 };

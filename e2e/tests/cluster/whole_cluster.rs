@@ -19,7 +19,7 @@ use crate::shared_group::wait_for_condition;
 use crate::uninstallation::{chart_path, helm};
 
 const TIMEOUT: Duration = Duration::from_secs(400);
-const GUIDE: &str = include_str!("../../../docs/how-to/encrypt-a-cluster.md");
+const GUIDE: &str = include_str!("../../../docs/guide/protect.md");
 /// The port of the servers that run in the pods themselves, and so survive a reboot.
 const PORT: u16 = 8081;
 const PROTECTED: &str = "groupmember/protected";

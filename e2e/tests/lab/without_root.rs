@@ -78,9 +78,9 @@ fn a_lab_runs_in_a_user_namespace_and_leaves_nothing_behind() {
     let link = lab("exec m-1 -- ip link show getvpn0");
     assert!(link.contains("qlen 4096"), "{link}");
 
-    // Check that the MTU matches the value in the FAQ.
-    let faq = include_str!("../../../docs/faq.md");
-    assert!(faq.contains("1426 for IPv4") && link.contains("mtu 1426"), "{link}");
+    // Check that the MTU matches the value in the manual.
+    let page = include_str!("../../../docs/guide/requirements.md");
+    assert!(page.contains("1426 for IPv4") && link.contains("mtu 1426"), "{link}");
     lab("exec m-1 -- ping -c 1 -W 10 -M do -s 1398 10.1.2.2");
 
     let capture = "kubectl-getvpn lab exec m-1 -- ping -c 20 -i 0.2 10.1.2.2 >/dev/null & \

@@ -118,8 +118,10 @@ fn summary_lists_every_book_page() {
     for page in &listed_pages {
         assert!(page.is_file(), "{} does not exist", relative_path(page));
     }
-    for (path, _) in markdown_pages() {
-        let in_book = path.starts_with(&docs) && !path.ends_with("SUMMARY.md");
+    for (path, text) in markdown_pages() {
+        // Alerts name the files that only link to a runbook.
+        let is_link = text.lines().count() == 1;
+        let in_book = path.starts_with(&docs) && !path.ends_with("SUMMARY.md") && !is_link;
         assert!(
             !in_book || listed_pages.contains(&path),
             "{} is not in docs/SUMMARY.md",

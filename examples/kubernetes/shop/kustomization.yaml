@@ -1,4 +1,4 @@
-# An unencrypted application in three namespaces. docs/tutorial/first-group.md encrypts it.
+# An unencrypted application in three namespaces. docs/guide/quickstart.md encrypts it.
 apiVersion: kustomize.config.k8s.io/v1beta1
 kind: Kustomization
 resources:

@@ -47,7 +47,7 @@ runtime::messages! {
         severity: Warning,
         text: "registration failed",
         advice: "`cause` gives the reason. The member's current keys and policy stay active. See \
-                 [members are not registered](../how-to/runbooks/members-unregistered.md).",
+                 [members are not registered](../how-to/runbooks/index.md#members-not-registered).",
         cisco: "",
         kubernetes: "condition `Registered` of the GroupMember, Event `NotRegistered` of the pod",
     }
@@ -56,7 +56,7 @@ runtime::messages! {
         severity: Warning,
         text: "the key servers do not know this registration, or this member missed a rekey; registering again",
         advice: "This is expected once after the key servers were restored or lost their volumes. If it follows every rekey, \
-                 [rekeys do not reach this member](../how-to/runbooks/rekey-unacknowledged.md).",
+                 [rekeys do not reach this member](../how-to/runbooks/index.md#rekeys-not-acknowledged).",
         cisco: "",
         kubernetes: "condition `Registered` of the GroupMember",
     }
@@ -157,7 +157,7 @@ runtime::messages! {
         code: "keys_expired",
         severity: Warning,
         text: "all outbound traffic keys have expired: protected traffic is dropped",
-        advice: "See [members are not registered](../how-to/runbooks/members-unregistered.md).",
+        advice: "See [members are not registered](../how-to/runbooks/index.md#members-not-registered).",
         cisco: "no SA for matched traffic",
         kubernetes: "condition `Registered` of the GroupMember, Event `NotRegistered` of the pod",
     }
@@ -175,9 +175,9 @@ runtime::messages! {
         text: "packets were dropped",
         advice: "`reason` matches the label of `getvpn_member_drops_total`, and `packets` is the \
                  count since the previous line. At most one line per minute is logged for each \
-                 reason. See [many replayed packets](../how-to/runbooks/replay-drops-high.md) for \
+                 reason. See [many replayed packets](../how-to/runbooks/index.md#many-replayed-packets) for \
                  `replayed`, [packets outside the pseudotime \
-                 window](../how-to/runbooks/pseudotime-drift.md) for `outside_time_window`.",
+                 window](../how-to/runbooks/index.md#packets-outside-of-the-time-window) for `outside_time_window`.",
         cisco: "`PKT_REPLAY_ERR` (`replayed`), `TIMEBASED_REPLAY_FAILED` (`outside_time_window`), no SA for matched traffic \
                 (`no_security_association`)",
         kubernetes: "",
@@ -253,7 +253,7 @@ runtime::messages! {
         severity: Warning,
         text: "another program changed the firewall rules; restoring them",
         advice: "Find the process or administrator that modifies nftables. See [protected traffic \
-                 arrives or would leave unencrypted](../how-to/runbooks/clear-traffic.md).",
+                 arrives or would leave unencrypted](../how-to/runbooks/index.md#unencrypted-traffic-was-blocked).",
         cisco: "",
         kubernetes: "",
     }
@@ -381,7 +381,7 @@ runtime::messages! {
         code: "node_plugin_install_failed",
         severity: Warning,
         text: "cannot install the CNI plugin",
-        advice: "The node agent is not ready. See `error` and the [requirements](../how-to/pods-without-privilege.md).",
+        advice: "The node agent is not ready. See `error` and the [requirements](../guide/requirements.md#node-agents).",
         cisco: "",
         kubernetes: "",
     }
@@ -437,7 +437,7 @@ runtime::messages! {
         code: "node_uninstall_check_failed",
         severity: Warning,
         text: "cannot check whether getvpn was uninstalled; leaving the CNI plugin installed",
-        advice: "If you uninstalled getvpn, [remove the plugin](../how-to/pods-without-privilege.md#remove) from this node.",
+        advice: "If you uninstalled getvpn, [remove the plugin](../how-to/own-resources.md#remove-the-node-agents) from this node.",
         cisco: "",
         kubernetes: "",
     }

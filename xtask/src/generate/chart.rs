@@ -84,7 +84,7 @@ fn write_values_docs(root: &Path) -> Result<()> {
          -->\n\n\
          # Values of the Helm chart\n\n\
          `charts/getvpn`. Unknown names and values of the wrong type are rejected. How to install: \
-         [Install with Helm](../how-to/install-with-helm.md).\n\n\
+         [Install](../guide/install.md).\n\n\
          {table}"
     );
     fs::write(root.join("docs/reference/helm-values.md"), page)?;

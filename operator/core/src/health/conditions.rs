@@ -73,14 +73,14 @@ const ERROR_CONDITION_REASONS: &[&str] = &[
     link::REASON_KEYS_MISSING,
 ];
 
-/// Pairs of condition reason and page under `docs/how-to`. These reasons always produce a warning,
+/// Pairs of condition reason and page under `docs`. These reasons always produce a warning,
 /// whether the condition is `True` or `False`.
 const PAGES_BY_WARNING_REASON: &[(&str, &str)] = &[
-    (REASON_QUORUM_AT_RISK, "runbooks/quorum-at-risk"),
-    ("KeyServersCutOff", "runbooks/quorum-at-risk"),
-    ("SenderSpaceLow", "runbooks/sender-space-low"),
-    (link::REASON_WARNING, "runbooks/link-broken"),
-    (REASON_STILL_NEEDED, "network-policies"),
+    (REASON_QUORUM_AT_RISK, "how-to/runbooks/quorum-at-risk"),
+    ("KeyServersCutOff", "how-to/runbooks/quorum-at-risk"),
+    ("SenderSpaceLow", "how-to/runbooks/sender-space-low"),
+    (link::REASON_WARNING, "how-to/runbooks/link-broken"),
+    (REASON_STILL_NEEDED, "reference/network-policies"),
 ];
 
 /// The suggested fix for a pod that is cut off from other members.
@@ -126,10 +126,10 @@ const REMEDIES_BY_CONDITION_REASON: &[(&str, &str)] = &[
         REASON_MEMBER_TOO_OLD,
         "finish the upgrade of the node agents, and restart pods with sidecars",
     ),
-    (REASON_REHEARSING, "wait; see docs/how-to/forbid-plaintext.md"),
+    (REASON_REHEARSING, "wait; see docs/guide/exceptions.md#forbid-plaintext"),
     (REASON_NOT_IN_KERNEL, "see docs/reference/platforms.md#kernel-features"),
     (REASON_HELD_BACK, "fix the cause in the message; the migration then continues by itself"),
-    (REASON_NOT_ENFORCED, "see docs/how-to/network-policies.md"),
+    (REASON_NOT_ENFORCED, "see docs/guide/policies.md"),
     (REASON_NAMESPACE_NOT_ENCRYPTING, "see docs/how-to/several-namespaces.md"),
     (
         REASON_NO_PERMIT_RULE,
@@ -176,7 +176,7 @@ pub fn list_problems(kind: &str, name: &str, conditions: &[Condition]) -> Vec<Pr
             && status == "True"
             && let Some(page) = lookup_condition_reason(PAGES_BY_WARNING_REASON, reason)
         {
-            let remedy = format!("see docs/how-to/{page}.md");
+            let remedy = format!("see docs/{page}.md");
             recorder.add_warning(reason, message, &remedy);
         }
         let may_be_intended =

@@ -109,7 +109,7 @@ fn check_spread(view: &View<'_>, group: &GetVpnGroup, recorder: &mut Recorder<'_
         let message = format!(
             "{count} of {replicas} key servers run on node `{node}`: without that node the quorum is lost, and with local volumes it cannot be drained"
         );
-        let remedy = "give each key server its own node; see docs/how-to/runbooks/quorum-at-risk.md#a-quorum-on-one-node";
+        let remedy = "give each key server its own node; see docs/how-to/runbooks/index.md#a-quorum-on-one-node";
         recorder.add(Severity::Note, REASON_QUORUM_ON_ONE_NODE, &message, remedy);
     }
 }

@@ -82,7 +82,7 @@ impl AcceptedMember<'_> {
         }
         if let Some(paths) = join_truncated(found.too_large) {
             let message = format!("small encrypted packets pass, but not full-size ones, {paths}");
-            let remedy = "the path's MTU is lower than that of the pods; see docs/how-to/runbooks/path-blocked.md#large-packets";
+            let remedy = "the path's MTU is lower than that of the pods; see docs/how-to/runbooks/index.md#large-packets";
             recorder.add_warning(REASON_LARGE_PACKETS_LOST, &message, remedy);
         }
         if let Some(pairs) = join_truncated(found.unavailable) {
