@@ -211,17 +211,21 @@ mod alone {
         e2e_cluster::up::restart_components(&cluster.paths, NODES[1]).expect("restarted");
         fixture.wait_for_connectivity();
 
-        let first_node_only = json!({ "kubernetes.io/hostname": NODES[0] });
-        let set_agent_node_selector = |nodes: Value| {
-            let patch = json!({ "spec": { "template": { "spec": { "nodeSelector": nodes } } } });
+        // An admission policy refuses a `nodeSelector` that takes the agent from member pods.
+        let name =
+            json!({ "key": "kubernetes.io/hostname", "operator": "In", "values": [NODES[0]] });
+        let required = json!({ "nodeSelectorTerms": [{ "matchExpressions": [name] }] });
+        let first_node_only = json!({ "nodeAffinity": { "requiredDuringSchedulingIgnoredDuringExecution": required } });
+        let set_agent_affinity = |nodes: Value| {
+            let patch = json!({ "spec": { "template": { "spec": { "affinity": nodes } } } });
             fixture.kubectl_system(&["patch", AGENT_DAEMON_SET, "-p", &patch.to_string()]);
         };
         let cni_config_dir = cluster.paths.machine_dir(NODES[1]).join("lib/cni/net.d");
 
         // Remove the agent, and stop the container runtime from calling the agent's CNI plugin.
-        set_agent_node_selector(first_node_only.clone());
+        set_agent_affinity(first_node_only.clone());
         fixture.check_missing_agent(&cni_config_dir);
-        set_agent_node_selector(Value::Null);
+        set_agent_affinity(Value::Null);
         watch.add_members([namespace.wait_for_pod_ready("unchained", TIMEOUT).expect("ready")]);
         namespace.wait_for_pod_ready("db-0", TIMEOUT).expect("ready again");
         namespace.kubectl(&["delete", "pod", "unchained"]).expect("deleted");
@@ -230,7 +234,7 @@ mod alone {
         // Reboot the node without its agent, and simulate the primary CNI plugin rewriting its
         // configuration.
         e2e_cluster::up::reboot(&cluster.paths, NODES[1], || {
-            set_agent_node_selector(first_node_only);
+            set_agent_affinity(first_node_only);
             let gone = || Ok(fixture.agent_pod().is_err().then_some(()));
             Cluster::wait_for("the node to have no agent", TIMEOUT, gone).expect("none");
             let file = cni_config_dir.join("10-pods.conflist");
@@ -248,7 +252,7 @@ mod alone {
             })
             .expect("an Event explains why the pod does not start");
         }
-        set_agent_node_selector(Value::Null);
+        set_agent_affinity(Value::Null);
         fixture.wait_for_connectivity();
         protect();
         watch.add_members([namespace.wait_for_pod_ready("late", TIMEOUT).expect("ready")]);
