@@ -120,7 +120,7 @@ fn summary_lists_every_book_page() {
     }
     for (path, text) in markdown_pages() {
         // Alerts name the files that only link to a runbook.
-        let is_link = text.lines().count() == 1;
+        let is_link = path.starts_with(docs.join("how-to/runbooks")) && text.lines().count() == 1;
         let in_book = path.starts_with(&docs) && !path.ends_with("SUMMARY.md") && !is_link;
         assert!(
             !in_book || listed_pages.contains(&path),

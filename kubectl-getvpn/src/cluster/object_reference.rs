@@ -211,7 +211,12 @@ pub async fn resolve_edge_name(
     let operation = format!("list the pods of {text}");
     let mut pods: Vec<Pod> = connection.with_namespace(namespace).list(None, &operation).await?;
     pods.retain(|pod| workload_name(pod) == name && !is_finished_or_terminating(pod));
-    Ok(pods.into_iter().min_by_key(|pod| (!member::has_running_member(pod), pod.name_any())))
+    Ok(choose_pod(&pods).cloned())
+}
+
+/// Prefers a pod with a running member, and then the first by name.
+fn choose_pod(pods: &[Pod]) -> Option<&Pod> {
+    pods.iter().min_by_key(|pod| (!member::has_running_member(pod), pod.name_any()))
 }
 
 fn find_workload_kind(kind: &str) -> Option<ApiResource> {
@@ -258,11 +263,10 @@ async fn resolve_workload_pod(
         || ClusterError::Usage(format!("{kind}/{name} in namespace `{namespace}` has no pods"));
     let parameters = ListParams::default().labels_from(&selector.ok_or_else(no_pod_error)?);
     let pods = connection.namespaced_api::<Pod>().list(&parameters).await;
-    let mut pods = pods
+    let pods = pods
         .map_err(ClusterError::wrap_api_error(format!("list the pods of {kind}/{name}")))?
         .items;
-    pods.sort_by_key(|pod| (!member::has_running_member(pod), pod.name_any()));
-    let chosen = pods.first().ok_or_else(no_pod_error)?.name_any();
+    let chosen = choose_pod(&pods).ok_or_else(no_pod_error)?.name_any();
     if pods.len() > 1 {
         runtime::print_error!("note: {} pods of {kind}/{name}, using pod/{chosen}", pods.len());
     }

@@ -279,7 +279,10 @@ fn api_errors_are_printed_without_debug_formatting() {
     });
     let (code, _, stderr) = run(&server, &["groups"]);
     assert_eq!(code, 1);
-    assert!(stderr.starts_with("error: cannot list groups: groups are forbidden; ask"), "{stderr}");
+    assert_eq!(
+        stderr,
+        "error: cannot list groups: groups are forbidden; ask the cluster's administrator. `kubectl auth can-i --list` shows what you may do\n"
+    );
     // Bind a port without listening, so that connections to it are refused.
     let port = socket2::Socket::new(socket2::Domain::IPV4, socket2::Type::STREAM, None);
     let port = port.expect("a socket");
