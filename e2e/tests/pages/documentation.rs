@@ -110,6 +110,28 @@ fn all_relative_links_resolve() {
 
 #[test]
 #[ignore = "needs git"]
+fn pages_that_messages_name_exist() {
+    let found = Program::new("git")
+        .current_dir(repo_root())
+        .args(["grep", "-ohE", r"(guide|how-to|reference|explanation)/[a-z/-]+\.md(#[a-z0-9-]+)?"])
+        .args(["--", "*.rs", "charts", "xtask/install"])
+        .output()
+        .expect("git");
+    let found = String::from_utf8(found.stdout).expect("text");
+    let links: BTreeSet<&str> = found.lines().collect();
+    assert!(links.len() > 30, "{links:?}");
+    let is_broken = |link: &&str| {
+        let (file, anchor) = link.split_once('#').unwrap_or((link, ""));
+        match fs::read_to_string(repo_root().join("docs").join(file)) {
+            Ok(text) => !anchor.is_empty() && !anchors(&text).contains(anchor),
+            Err(_) => true,
+        }
+    };
+    assert_eq!(links.into_iter().filter(is_broken).collect::<Vec<_>>(), [""; 0]);
+}
+
+#[test]
+#[ignore = "needs git"]
 fn summary_lists_every_book_page() {
     let docs = repo_root().join("docs");
     let summary = fs::read_to_string(docs.join("SUMMARY.md")).expect("the list");

@@ -51,9 +51,13 @@ pub(super) fn check(row: &Value, findings: &mut Vec<Problem>) {
             let mut recorder = Recorder::new("Pod", &name, findings);
             if role == ServerRole::NoQuorum {
                 let message = "the key server cannot reach a quorum, so it creates no keys";
-                recorder.add_error("NoQuorum", message, "see docs/how-to/runbooks/no-primary.md");
+                recorder.add_error(
+                    "NoQuorum",
+                    message,
+                    "see docs/how-to/runbooks/index.md#no-primary-key-server",
+                );
             } else if reachable == Some(false) {
-                let remedy = "check that TCP 9443 is allowed between key servers; see docs/how-to/runbooks/quorum-at-risk.md";
+                let remedy = "check that TCP 9443 is allowed between key servers; see docs/how-to/runbooks/index.md#quorum-at-risk";
                 recorder.add_warning(
                     "NotReached",
                     "the primary cannot reach this key server",

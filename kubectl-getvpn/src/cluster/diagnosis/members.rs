@@ -79,7 +79,7 @@ fn check_report(report: &Report, recorder: &mut Recorder<'_>) {
         let cause =
             group.last_error.as_deref().unwrap_or("no registration attempt has finished yet");
         let message = format!("the member has no keys for group {}: {cause}", group.group_id);
-        let remedy = "see docs/how-to/runbooks/members-unregistered.md";
+        let remedy = "see docs/how-to/runbooks/index.md#members-not-registered";
         recorder.add_error("NotRegistered", &message, remedy);
     }
     if let Some(cause) = &report.cut_off {

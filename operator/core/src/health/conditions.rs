@@ -76,19 +76,18 @@ const ERROR_CONDITION_REASONS: &[&str] = &[
 /// Pairs of condition reason and page under `docs`. These reasons always produce a warning,
 /// whether the condition is `True` or `False`.
 const PAGES_BY_WARNING_REASON: &[(&str, &str)] = &[
-    (REASON_QUORUM_AT_RISK, "how-to/runbooks/quorum-at-risk"),
-    ("KeyServersCutOff", "how-to/runbooks/quorum-at-risk"),
-    ("SenderSpaceLow", "how-to/runbooks/sender-space-low"),
-    (link::REASON_WARNING, "how-to/runbooks/link-broken"),
-    (REASON_STILL_NEEDED, "reference/network-policies"),
+    (REASON_QUORUM_AT_RISK, "how-to/runbooks/index.md#quorum-at-risk"),
+    ("KeyServersCutOff", "how-to/runbooks/index.md#quorum-at-risk"),
+    ("SenderSpaceLow", "how-to/runbooks/index.md#sender-ids-running-out"),
+    (link::REASON_WARNING, "how-to/runbooks/index.md#a-link-is-not-established"),
+    (REASON_STILL_NEEDED, "reference/network-policies.md"),
 ];
 
 /// The suggested fix for a pod that is cut off from other members.
 pub const CUT_OFF_REMEDY: &str =
     "remove the route or firewall rule from the pod, or recreate the pod";
 
-const LINK_REMEDY: &str =
-    "`kubectl getvpn link status` shows both ends; see docs/how-to/runbooks/link-broken.md";
+const LINK_REMEDY: &str = "`kubectl getvpn link status` shows both ends; see docs/how-to/runbooks/index.md#a-link-is-not-established";
 
 /// Suggested fixes, keyed by condition reason. If a reason is not listed, the suggestion is to read
 /// the Kubernetes Events.
@@ -96,7 +95,7 @@ const REMEDIES_BY_CONDITION_REASON: &[(&str, &str)] = &[
     (REASON_MIGRATING, "`kubectl getvpn migration` shows what each step waits for"),
     (
         REASON_KEY_SERVER_MISMATCH,
-        "delete the PersistentVolumeClaim and the pod of the key server that is not admitted, so that it rejoins with an empty volume; see docs/how-to/runbooks/quorum-at-risk.md",
+        "delete the PersistentVolumeClaim and the pod of the key server that is not admitted, so that it rejoins with an empty volume; see docs/how-to/runbooks/index.md#quorum-at-risk",
     ),
     (
         REASON_NODE_AGENT_UNAVAILABLE,
@@ -112,7 +111,7 @@ const REMEDIES_BY_CONDITION_REASON: &[(&str, &str)] = &[
         "on the host, see `gm-sidecar status` and `journalctl -u gm-host`; if it is gone, run `kubectl getvpn member remove NAME --now`",
     ),
     (REASON_POD_CUT_OFF, CUT_OFF_REMEDY),
-    (REASON_QUORUM_LOST, "see docs/how-to/runbooks/no-primary.md"),
+    (REASON_QUORUM_LOST, "see docs/how-to/runbooks/index.md#no-primary-key-server"),
     (RELEASED_REASON, "recreate these pods"),
     (
         REASON_VOLATILE_CNI_DIRECTORY,
@@ -176,7 +175,7 @@ pub fn list_problems(kind: &str, name: &str, conditions: &[Condition]) -> Vec<Pr
             && status == "True"
             && let Some(page) = lookup_condition_reason(PAGES_BY_WARNING_REASON, reason)
         {
-            let remedy = format!("see docs/{page}.md");
+            let remedy = format!("see docs/{page}");
             recorder.add_warning(reason, message, &remedy);
         }
         let may_be_intended =

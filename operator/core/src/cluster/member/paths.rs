@@ -19,7 +19,7 @@ const REASON_LARGE_PACKETS_LOST: &str = "LargePacketsLost";
 const REASON_PEER_UNAVAILABLE: &str = "PeerUnavailable";
 const REASON_DROPPED_BY_SERVER: &str = "DroppedByServer";
 
-const OPEN_PORT_REMEDY: &str = "allow UDP port 4500 (and IP protocol 50 with raw ESP) between the pods' addresses, in both directions and from any source port: check firewalls, security groups and NetworkPolicies; see docs/how-to/runbooks/path-blocked.md";
+const OPEN_PORT_REMEDY: &str = "allow UDP port 4500 (and IP protocol 50 with raw ESP) between the pods' addresses, in both directions and from any source port: check firewalls, security groups and NetworkPolicies; see docs/how-to/runbooks/index.md#encrypted-packets-do-not-pass";
 
 /// Descriptions of the affected traffic.
 #[derive(Default)]
