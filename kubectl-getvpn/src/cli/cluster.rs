@@ -11,8 +11,8 @@ use ipnet::IpNet;
 use operator_core::pods::namespace_protection::GroupName;
 
 use super::keys::{MemberName, RsaCommand};
-use super::link::LinkCommand;
-use super::member::MemberCommand;
+use super::link::{AddLinkArgs, LinkCommand};
+use super::member::{AddHostArgs, MemberCommand};
 use crate::cluster::arguments::{parse_duration, parse_multicast_prefix};
 use crate::cluster::object_reference;
 use crate::cluster::prometheus::{parse_history_length, parse_label, parse_prometheus_url};
@@ -38,7 +38,7 @@ pub struct ListArgs {
 /// The arguments of `logs`.
 #[derive(Args, Debug)]
 pub struct LogsArgs {
-    /// Group or member pod. Accepts NAME, `getvpngroup/NAME`, `pod/NAME` or `deployment/NAME`
+    /// Group, pod or workload, such as `getvpngroup/NAME`, `deployment/NAME` or `shop/api`
     pub name: String,
     /// Number of lines to show per pod, or -1 for all. The default is 40, or all with --since
     #[arg(long, allow_negative_numbers = true)]
@@ -421,8 +421,8 @@ pub enum ClusterCommand {
         after_help = "A member keeps its keys until it has new ones, and continues to use them if no key server responds.\n\nThe pods of a group register a few at a time; exit code 1 if any pod fails. Gateways and VMs are not included.\nOn each of them, run as root:\n  gm-sidecar reregister --config /etc/getvpn/gm.yaml\n\nExamples:\n  kubectl getvpn reregister web-0\n  kubectl getvpn reregister web-0 --fresh          discards the keys first, and fails closed until registered\n  kubectl getvpn reregister --group wan --dry-run  lists the pods, and changes nothing\n  kubectl getvpn reregister --group wan"
     )]
     Reregister {
-        /// Pod with a sidecar, as NAME or `pod/NAME`. For a workload such as `deployment/NAME`, one
-        /// pod is chosen
+        /// Member pod, as NAME or NAMESPACE/NAME. For a workload such as `deployment/NAME`, one pod
+        /// is chosen
         #[arg(required_unless_present = "group", conflicts_with = "group")]
         pod: Option<String>,
         /// Re-register every pod of this group instead of a single pod
@@ -438,8 +438,8 @@ pub enum ClusterCommand {
     },
     /// Show a member's encryption policy and keys
     EncryptStatus {
-        /// Pod with a sidecar, as NAME or `pod/NAME`. For a workload such as `deployment/NAME`, one
-        /// pod is chosen. A gateway or VM is `host/NAME`
+        /// Member pod, as NAME or NAMESPACE/NAME. For a workload such as `deployment/NAME`, one pod
+        /// is chosen. A gateway or VM is `host/NAME`
         pod: String,
     },
     /// Test that a group's members reach each other, and that they encrypt
@@ -507,20 +507,36 @@ impl ClusterCommand {
         )
     }
 
-    pub(crate) fn group_name(&self) -> Option<String> {
+    /// Returns the argument that names a group or a GroupMember.
+    pub(crate) fn object_name(&mut self) -> Option<&mut String> {
+        match self {
+            Self::Member(
+                MemberCommand::Add(AddHostArgs { name, .. })
+                | MemberCommand::Remove { name, .. }
+                | MemberCommand::Config { name }
+                | MemberCommand::Certificate { name, .. },
+            ) => Some(name),
+            Self::Link(
+                LinkCommand::Add(AddLinkArgs { pair, .. }) | LinkCommand::Remove { pair, .. },
+            ) => Some(&mut pair.group),
+            _ => self.group_name(),
+        }
+    }
+
+    pub(crate) fn group_name(&mut self) -> Option<&mut String> {
         match self {
             Self::Migration { group, .. }
             | Self::Status { group }
             | Self::Reregister { group, .. }
             | Self::ConnectivityTest { group, .. }
             | Self::Rekey { group, .. }
-            | Self::Recover { group, .. } => group.clone(),
-            Self::Evict(name) | Self::Admit(name) => name.group().ok()?,
+            | Self::Recover { group, .. } => group.as_mut(),
+            Self::Evict(name) | Self::Admit(name) => name.group(),
             Self::Rsa(command) => command.group_name(),
             Self::Groups { listing, .. }
             | Self::Keyservers(listing)
             | Self::Members { listing, .. }
-            | Self::Sa(listing) => listing.group.clone(),
+            | Self::Sa(listing) => listing.group.as_mut(),
             _ => None,
         }
     }

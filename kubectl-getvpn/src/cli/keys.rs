@@ -20,9 +20,16 @@ pub struct MemberName {
 }
 
 impl MemberName {
-    pub(crate) fn group(&self) -> Result<Option<String>, String> {
-        let group = self.second.as_ref().map(|_| self.first.as_str());
-        group.map(object_reference::parse_group).transpose()
+    /// Parses the group's name. Clap cannot, because the first argument may be the member.
+    pub(crate) fn parse_group(&mut self) -> Result<(), String> {
+        if let Some(group) = self.group() {
+            *group = object_reference::parse_group(group)?;
+        }
+        Ok(())
+    }
+
+    pub(crate) fn group(&mut self) -> Option<&mut String> {
+        self.second.is_some().then_some(&mut self.first)
     }
 
     pub(crate) fn member(self) -> String {
@@ -79,12 +86,12 @@ pub enum RsaCommand {
 }
 
 impl RsaCommand {
-    pub(crate) fn group_name(&self) -> Option<String> {
+    pub(crate) fn group_name(&mut self) -> Option<&mut String> {
         let (Self::Show { group }
         | Self::Export { group }
         | Self::Rotate { group, .. }
         | Self::Import { group, .. }) = self;
-        group.clone()
+        group.as_mut()
     }
 }
 
@@ -111,8 +118,9 @@ mod tests {
             ("evict db -n shop", None),
             ("evict -n shop db", None),
         ] {
-            let Evict { namespace, name } = Evict::try_parse_from(line.split(' ')).expect(line);
-            assert_eq!(name.group().expect(line).as_deref(), group, "{line}");
+            let Evict { namespace, mut name } = Evict::try_parse_from(line.split(' ')).expect(line);
+            name.parse_group().expect(line);
+            assert_eq!(name.group().map(|group| group.as_str()), group, "{line}");
             assert_eq!([namespace, name.member()], ["shop", "db"], "{line}");
         }
     }

@@ -1,10 +1,10 @@
-//! Resolves kubectl-style object references (`NAME` or `KIND/NAME`) and suggests corrections for
+//! Resolves object references of the form `[NAMESPACE/][KIND/]NAME`, and suggests corrections for
 //! typos.
 
 use crds::v1alpha1::{GetVpnGroup, GroupMember};
 use k8s_openapi::api::apps::v1::{DaemonSet, Deployment, ReplicaSet, StatefulSet};
 use k8s_openapi::api::batch::v1::Job;
-use k8s_openapi::api::core::v1::{Pod, Service};
+use k8s_openapi::api::core::v1::{Namespace, Pod, Service};
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::LabelSelector;
 use kube::api::{ApiResource, DynamicObject, ListParams};
 use kube::core::Selector;
@@ -16,6 +16,9 @@ use operator_core::resources::group_member::pods::{is_finished_or_terminating, w
 use super::connection::{Connection, NamespacedResource};
 use super::error::{ClusterError, is_forbidden};
 use super::{hosts, member};
+
+const HOST_KIND: &str = "host";
+const KINDS_HINT: &str = "use pod, deployment, statefulset, daemonset, replicaset, job or service, as in `deployment/NAME`";
 
 /// Jaro similarity above which a name is suggested as a typo correction. clap uses the same
 /// threshold for subcommands.
@@ -31,26 +34,67 @@ fn matches_kind<K: Resource<DynamicType = ()>>(word: &str, short: &str) -> bool 
     known && (group.is_empty() || group == K::group(&()))
 }
 
-/// Extracts the name from `NAME` or `KIND/NAME`.
-fn parse_name<K: Resource<DynamicType = ()>>(text: &str, short: &str) -> Result<String, String> {
+fn is_kind(word: &str) -> bool {
+    word == HOST_KIND
+        || matches_kind::<Pod>(word, "po")
+        || matches_kind::<GetVpnGroup>(word, "gvg")
+        || matches_kind::<GroupMember>(word, "gvm")
+        || find_workload_kind(word).is_some()
+}
+
+/// Splits the namespace off a reference. A namespace that has the name of a kind needs the form
+/// `NAMESPACE/KIND/NAME`, because `KIND/NAME` means what it does in kubectl.
+pub fn split_namespace(text: &str) -> (Option<&str>, &str) {
     match text.split_once('/') {
-        None => Ok(text.to_owned()),
-        Some((kind, name)) if matches_kind::<K>(kind, short) => Ok(name.to_owned()),
-        Some(_) => {
-            let kind = K::kind(&()).to_ascii_lowercase();
-            Err(format!("expected `NAME` or `{kind}/NAME`"))
+        Some((first, rest))
+            if has_dns_label_chars(first) && (rest.contains('/') || !is_kind(first)) =>
+        {
+            (Some(first), rest)
         }
+        _ => (None, text),
     }
 }
 
-/// Parses a group reference: `NAME` or `getvpngroup/NAME`.
+/// Returns a connection to the namespace of a reference, and the rest of the reference.
+pub fn follow_namespace<'a>(connection: &Connection, text: &'a str) -> (Connection, &'a str) {
+    let (namespace, rest) = split_namespace(text);
+    (connection.with_namespace(namespace.unwrap_or(&connection.namespace)), rest)
+}
+
+/// Removes the kind from a reference. Returns `NAME` or `NAMESPACE/NAME`.
+fn parse_name<K: Resource<DynamicType = ()>>(text: &str, short: &str) -> Result<String, String> {
+    let (namespace, rest) = split_namespace(text);
+    let name = match rest.split_once('/') {
+        None => rest,
+        Some((kind, name)) if matches_kind::<K>(kind, short) && !name.contains('/') => name,
+        Some(_) => "",
+    };
+    if name.is_empty() {
+        let kind = K::kind(&()).to_ascii_lowercase();
+        return Err(format!("expected `NAME`, `NAMESPACE/NAME` or `{kind}/NAME`"));
+    }
+    Ok(match namespace {
+        Some(namespace) => format!("{namespace}/{name}"),
+        None => name.to_owned(),
+    })
+}
+
+/// Parses a reference to a group. See [`take_namespace`].
 pub fn parse_group(text: &str) -> Result<String, String> {
     parse_name::<GetVpnGroup>(text, "gvg")
 }
 
-/// Parses a GroupMember reference: `NAME` or `groupmember/NAME`.
+/// Parses a reference to a GroupMember. See [`take_namespace`].
 pub fn parse_group_member(text: &str) -> Result<String, String> {
     parse_name::<GroupMember>(text, "gvm")
+}
+
+/// Removes the namespace from a parsed reference, and returns it.
+pub fn take_namespace(parsed: &mut String) -> Option<String> {
+    let (namespace, name) = parsed.split_once('/')?;
+    let namespace = namespace.to_owned();
+    *parsed = name.to_owned();
+    Some(namespace)
 }
 
 /// Parses a `service/NAME` reference and returns the Service name.
@@ -145,73 +189,88 @@ pub async fn get_object<K: NamespacedResource>(
     }
 }
 
-/// Resolves `host/NAME`, or a `NAME` that a host has and no pod has, to the host's GroupMember.
-pub async fn resolve_host(
-    connection: &Connection,
-    text: &str,
-) -> Result<Option<GroupMember>, ClusterError> {
-    match text.split_once('/') {
-        Some(("host", name)) => {
-            let missing = || {
-                ClusterError::Usage(format!(
-                    "there is no host `{name}`; `kubectl get groupmembers -A` lists all GroupMembers"
-                ))
-            };
-            hosts::find_host(connection, name).await?.ok_or_else(missing).map(Some)
-        }
-        None if matches!(connection.namespaced_api::<Pod>().get_opt(text).await, Ok(None)) => {
-            Ok(hosts::find_host(connection, text).await.unwrap_or_default())
-        }
-        _ => Ok(None),
-    }
+/// What a reference to a member names.
+pub enum Target {
+    /// A pod's name, and a connection to its namespace.
+    Pod(Box<Connection>, String),
+    Host(Box<GroupMember>),
 }
 
-/// Resolves `NAME`, `pod/NAME` or a workload reference such as `deployment/NAME` to a pod name. If
-/// several pods match, prefers a pod with a running member and prints the choice to stderr. Fails
-/// if no pod matches.
-pub async fn resolve_pod(connection: &Connection, text: &str) -> Result<String, ClusterError> {
-    let (kind, name) = text.split_once('/').unwrap_or(("pod", text));
-    if resolve_host(connection, text).await?.is_some() {
-        return Err(ClusterError::Usage(format!(
-            "`{name}` is a gateway or VM; on it, `gm-sidecar reregister` registers again, and `journalctl -u gm-host` shows the log"
-        )));
+/// Resolves a reference to a pod, a host or a workload. A name without a kind is tried in that
+/// order. For a workload, a pod with a running member is preferred.
+pub async fn resolve_target(connection: &Connection, text: &str) -> Result<Target, ClusterError> {
+    let (namespace, _) = split_namespace(text);
+    let (connection, rest) = follow_namespace(connection, text);
+    if let Some(namespace) = namespace {
+        let namespaces = Api::<Namespace>::all(connection.client.clone());
+        if matches!(namespaces.get_metadata_opt(namespace).await, Ok(None)) {
+            return Err(ClusterError::Usage(format!(
+                "unknown namespace or unsupported kind in `{text}`; {KINDS_HINT}"
+            )));
+        }
     }
-    if !matches_kind::<Pod>(kind, "po") {
-        return resolve_workload_pod(connection, kind, name).await;
+    let (kind, name) = match rest.split_once('/') {
+        Some((kind, name)) => (Some(kind), name),
+        None => (None, rest),
+    };
+    let find_host = async || {
+        let found = hosts::find_host(&connection, name).await?;
+        let is_meant =
+            |host: &GroupMember| namespace.is_none() || host.namespace().as_deref() == namespace;
+        Ok::<_, ClusterError>(found.filter(is_meant).map(|host| Target::Host(host.into())))
+    };
+    if kind == Some(HOST_KIND) {
+        return find_host().await?.ok_or_else(|| {
+            ClusterError::Usage(format!(
+                "there is no host `{name}`; `kubectl get groupmembers -A` lists all GroupMembers"
+            ))
+        });
+    }
+    if let Some(kind) = kind.filter(|kind| !matches_kind::<Pod>(kind, "po")) {
+        let pod = resolve_workload_pod(&connection, kind, name).await?;
+        return Ok(Target::Pod(connection.into(), pod));
     }
     match connection.namespaced_api::<Pod>().get_opt(name).await {
-        Ok(Some(_)) => Ok(name.to_owned()),
-        Ok(None) => {
-            let getvpn_pods = ListParams::default().labels(labels::ROLE_LABEL);
-            let fallback_hint = "`kubectl get pods -A` lists all pods";
-            Err(build_not_found_error::<Pod>(connection, name, &getvpn_pods, fallback_hint).await)
+        Ok(None) => {}
+        Err(error) if !is_forbidden(&error) => {
+            return Err(ClusterError::wrap_api_error(format!("read pod {name}"))(error));
         }
-        // Assume that the pod exists if RBAC forbids reading it. The user might still have `exec`
-        // permission.
-        Err(error) if is_forbidden(&error) => Ok(name.to_owned()),
-        Err(error) => Err(ClusterError::wrap_api_error(format!("read pod {name}"))(error)),
+        // A user who may not read the pod might still have `exec` permission.
+        _ => return Ok(Target::Pod(connection.into(), name.to_owned())),
+    }
+    if kind.is_none() {
+        if let Ok(Some(host)) = find_host().await {
+            return Ok(host);
+        }
+        if let Some(pod) = find_pod_of_workload(&connection, name).await {
+            return Ok(Target::Pod(connection.into(), pod.name_any()));
+        }
+    }
+    let getvpn_pods = ListParams::default().labels(labels::ROLE_LABEL);
+    let fallback_hint = "`kubectl get pods -A` lists all pods";
+    Err(build_not_found_error::<Pod>(&connection, name, &getvpn_pods, fallback_hint).await)
+}
+
+/// Like [`resolve_target`], for commands that cannot reach a host.
+pub async fn resolve_pod(
+    connection: &Connection,
+    text: &str,
+) -> Result<(Connection, String), ClusterError> {
+    match resolve_target(connection, text).await? {
+        Target::Pod(connection, name) => Ok((*connection, name)),
+        Target::Host(host) => Err(ClusterError::Usage(format!(
+            "`{}` is a gateway or VM; on it, `gm-sidecar reregister` registers again, and `journalctl -u gm-host` shows the log",
+            host.name_any()
+        ))),
     }
 }
 
-/// Resolves `NAMESPACE/WORKLOAD`, as `edges` prints it, to one of the workload's pods. Returns
-/// `None` for other references, and if no such pod runs.
-pub async fn resolve_edge_name(
-    connection: &Connection,
-    text: &str,
-) -> Result<Option<Pod>, ClusterError> {
-    let Some((namespace, name)) = text.split_once('/') else {
-        return Ok(None);
-    };
-    let is_kind = namespace == "host"
-        || matches_kind::<Pod>(namespace, "po")
-        || find_workload_kind(namespace).is_some();
-    if is_kind || name.contains('/') || !has_dns_label_chars(namespace) {
-        return Ok(None);
-    }
-    let operation = format!("list the pods of {text}");
-    let mut pods: Vec<Pod> = connection.with_namespace(namespace).list(None, &operation).await?;
+/// Finds a pod of the workload that `edges` calls `name`. This is the last guess about a name, so
+/// an error only means that there is none.
+pub async fn find_pod_of_workload(connection: &Connection, name: &str) -> Option<Pod> {
+    let mut pods: Vec<Pod> = connection.list(None, "list pods").await.ok()?;
     pods.retain(|pod| workload_name(pod) == name && !is_finished_or_terminating(pod));
-    Ok(choose_pod(&pods).cloned())
+    choose_pod(&pods).cloned()
 }
 
 /// Prefers a pod with a running member, and then the first by name.
@@ -239,7 +298,7 @@ async fn resolve_workload_pod(
 ) -> Result<String, ClusterError> {
     let Some(resource) = find_workload_kind(kind) else {
         return Err(ClusterError::Usage(format!(
-            "unsupported kind in `{kind}/{name}`; use pod, deployment, statefulset, daemonset, replicaset, job or service, as in `deployment/NAME`"
+            "unsupported kind in `{kind}/{name}`; {KINDS_HINT}"
         )));
     };
     let client = connection.client.clone();
@@ -292,6 +351,13 @@ mod tests {
         let error = parse_group("pod/wan").expect_err("another kind");
         assert!(error.contains("getvpngroup/NAME"), "{error}");
         assert!(parse_group("getvpngroup.example.com/wan").is_err());
+        for text in ["shop/wan", "shop/gvg/wan"] {
+            assert_eq!(parse_group(text).as_deref(), Ok("shop/wan"), "{text}");
+        }
+        assert_eq!(parse_group("jobs/gvg/wan").as_deref(), Ok("jobs/wan"));
+        for text in ["shop/", "/wan", "shop/pod/wan", "shop/gvg/a/b"] {
+            assert!(parse_group(text).is_err(), "{text}");
+        }
         assert_eq!(parse_group_member("gvm/edge").as_deref(), Ok("edge"));
     }
 

@@ -53,16 +53,25 @@ pub(super) struct ClusterSession {
 
 pub(crate) fn run(
     arguments: &ClusterArguments,
-    command: ClusterCommand,
+    mut command: ClusterCommand,
 ) -> Result<ExitCode, CommandError> {
     if arguments.output == OutputFormat::Name && !command.is_list_command() {
         let message = "`-o name` is for lists: groups, keyservers, members and sa";
         return Err(CommandError::usage_error(message));
     }
-    if let ClusterCommand::Link(command) = command {
-        return build_runtime()?.block_on(link::run(arguments, command));
+    if let ClusterCommand::Evict(name) | ClusterCommand::Admit(name) = &mut command {
+        name.parse_group().map_err(CommandError::usage_error)?;
     }
     let mut arguments = arguments.clone();
+    let namespace = command.object_name().and_then(object_reference::take_namespace);
+    if let ClusterCommand::Link(command) = command {
+        arguments.operator_namespace = namespace.or(arguments.operator_namespace);
+        return build_runtime()?.block_on(link::run(&arguments, command));
+    }
+    if namespace.is_some() {
+        arguments.namespace = namespace;
+        arguments.all_namespaces = false;
+    }
     arguments.all_namespaces |=
         matches!(command, ClusterCommand::Report(_)) && arguments.namespace.is_none();
     with_session(&arguments, async |session| {
@@ -75,7 +84,7 @@ pub(crate) fn run(
             session.require_namespace().await?;
         }
         let elsewhere = match command.group_name() {
-            Some(name) => session.follow_group_ref(&name).await,
+            Some(name) => session.follow_group_ref(name).await,
             None => None,
         };
         elsewhere.as_ref().unwrap_or(session).run(command).await
@@ -174,15 +183,13 @@ impl ClusterSession {
                 let servers = session.connect_to_key_servers(&group).await?;
                 admin::rekey(&servers, &group, &request, dry_run).await
             }
-            ClusterCommand::Evict(name) => {
-                let group = name.group().map_err(CommandError::usage_error)?;
-                let (session, group) = self.resolve_group(group).await?;
+            ClusterCommand::Evict(mut name) => {
+                let (session, group) = self.resolve_group(name.group().cloned()).await?;
                 let member = session.resolve_identity(name.member()).await;
                 session.evict(&group, member).await
             }
-            ClusterCommand::Admit(name) => {
-                let group = name.group().map_err(CommandError::usage_error)?;
-                let (session, group) = self.resolve_group(group).await?;
+            ClusterCommand::Admit(mut name) => {
+                let (session, group) = self.resolve_group(name.group().cloned()).await?;
                 let member = session.resolve_identity(name.member()).await;
                 admin::readmit_member(
                     &session.connect_to_key_servers(&group).await?,
@@ -201,12 +208,7 @@ impl ClusterSession {
                 // `--group`.
                 None => self.reregister_group(&group.unwrap_or_default(), dry_run).await,
             },
-            ClusterCommand::EncryptStatus { pod } => {
-                match object_reference::resolve_host(connection, &pod).await? {
-                    Some(host) => self.show_host_status(&host),
-                    None => self.show_encrypt_status(&pod).await,
-                }
-            }
+            ClusterCommand::EncryptStatus { pod } => self.show_encrypt_status(&pod).await,
             ClusterCommand::ConnectivityTest { group, members } => {
                 let (session, group) = self.resolve_group(group).await?;
                 session.run_connectivity_test(&group, members).await
@@ -218,9 +220,8 @@ impl ClusterSession {
             }
             ClusterCommand::Sysdump { file } => self.write_support_bundle(&file).await,
             ClusterCommand::Logs(args) => self.show_logs(&args).await,
-            ClusterCommand::Rsa(command) => {
-                let name = command.group_name();
-                let (session, group) = self.resolve_group(name).await?;
+            ClusterCommand::Rsa(mut command) => {
+                let (session, group) = self.resolve_group(command.group_name().cloned()).await?;
                 session.run_signing_key_command(group, command).await
             }
             ClusterCommand::Member(MemberCommand::Add(args)) => self.add_host(args).await,

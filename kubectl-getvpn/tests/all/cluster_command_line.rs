@@ -50,6 +50,7 @@ fn server_with_groups(names: &'static [&'static str]) -> ApiServer {
 fn serve_pods(line: &str) -> MockResponse {
     let pod = |name: &str| json!({"apiVersion": "v1", "kind": "Pod", "metadata": {"name": name, "namespace": "shop"}});
     let mut member = pod("web-1");
+    member["metadata"]["ownerReferences"] = json!([{"apiVersion": "apps/v1", "kind": "StatefulSet", "name": "web", "uid": "1", "controller": true}]);
     member["status"] = json!({"initContainerStatuses": [{
         "name": "getvpn", "state": {"running": {}}, "image": "", "imageID": "", "ready": true, "restartCount": 0,
     }]});
@@ -62,6 +63,9 @@ fn serve_pods(line: &str) -> MockResponse {
                 "spec": {"selector": {"matchLabels": {"app": "web"}}},
             }),
         )),
+        "/api/v1/namespaces/shop" | "/api/v1/namespaces/other" => {
+            Some((200, json!({"metadata": {}})))
+        }
         "/api/v1/namespaces/shop/pods" => list(&[pod("web-0"), member]),
         "/api/v1/pods" => list(&[pod("web-0"), member]),
         "/api/v1/namespaces/shop/pods/web-0" => Some((200, pod("web-0"))),
@@ -163,6 +167,29 @@ fn resolves_pod_and_workload_references() {
     assert!(stderr.contains("unsupported kind"), "{stderr}");
     let (_, _, stderr) = run(&server, &["explain", "shop/web-1", "10.0.0.1", "-n", "other"]);
     assert!(stderr.contains("pod `web-1` has no address yet"), "{stderr}");
+}
+
+#[test]
+fn commands_accept_the_names_that_others_print() {
+    for command in ["encrypt-status", "reregister", "logs"] {
+        for (named, pod) in
+            [("shop/web", "web-1"), ("shop/web-0", "web-0"), ("shop/deployment/web", "web-1")]
+        {
+            let server = ApiServer::start(serve_pods);
+            let (_, _, stderr) = run(&server, &[command, named, "-n", "other"]);
+            let path = format!("/api/v1/namespaces/shop/pods/{pod}/");
+            let lines: Vec<String> = server.requests.try_iter().map(|it| it.line).collect();
+            assert!(lines.iter().any(|it| it.contains(&path)), "{command} {named}: {stderr}");
+        }
+    }
+    for line in ["status", "migration", "rekey", "sa", "rsa show", "logs", "reregister --group"] {
+        let server = server_with_groups(&["wan"]);
+        let arguments: Vec<_> = line.split(' ').chain(["shop/wan", "-n", "other"]).collect();
+        let (_, _, stderr) = run(&server, &arguments);
+        let lines: Vec<String> = server.requests.try_iter().map(|it| it.line).collect();
+        assert!(lines.iter().any(|it| it.contains(GROUPS_PATH)), "{line}: {stderr}");
+        assert!(!lines.iter().any(|it| it.contains("/other/")), "{line}: {lines:?}");
+    }
 }
 
 #[test]

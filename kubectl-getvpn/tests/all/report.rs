@@ -132,7 +132,10 @@ fn an_ingress_is_listed_apart_and_fails_only_the_whole_check() {
     let (code, output, _) = run(&server, &["report", "--check=members"]);
     let remedy = "5 B     `protect namespace ingress`, or allow it in `bypassPods`";
     assert!(code == 0 && output.contains(remedy), "{output}");
-    assert_eq!(run(&server, &["report", "--check"]).0, 3);
+    let explanation = "The check fails although the verdict is yes";
+    assert!(!output.contains(explanation), "{output}");
+    let (code, output, _) = run(&server, &["report", "--check"]);
+    assert!(code == 3 && output.contains(explanation), "{output}");
     let (_, output, _) = run(&server, &["status", "wan"]);
     assert!(output.contains("not encrypted: ingress/nginx to shop/api."), "{output}");
     let report: Value = serde_json::from_str(&run(&server, &["report", "-ojson"]).1).expect("JSON");

@@ -19,6 +19,7 @@ use crate::cli::PacketArgs;
 use crate::cluster::addresses::{find_pod_by_ip, list_services, namespaced_name, pod_location};
 use crate::cluster::connection::Connection;
 use crate::cluster::error::ClusterError;
+use crate::cluster::object_reference::Target;
 use crate::cluster::table::render_structured;
 use crate::cluster::{hosts, object_reference, protected_flows, resources};
 use crate::command::CommandError;
@@ -132,16 +133,6 @@ async fn list_groups_for_links(
     Ok(groups)
 }
 
-/// Splits the namespace off `NAMESPACE/KIND/NAME`.
-fn split_namespace<'a>(connection: &Connection, reference: &'a str) -> (Connection, &'a str) {
-    match reference.split_once('/') {
-        Some((namespace, rest)) if rest.contains('/') => {
-            (connection.with_namespace(namespace), rest)
-        }
-        _ => (connection.with_current_namespace(), reference),
-    }
-}
-
 /// Resolves an argument that is an IP address or a pod reference. Returns the IP address, and the
 /// pod that owns the address if there is one.
 async fn resolve_address_and_pod(
@@ -151,25 +142,17 @@ async fn resolve_address_and_pod(
     if let Ok(address) = text.parse() {
         return Ok((address, find_pod_by_ip(connection, address).await?));
     }
-    if let Some(pod) = object_reference::resolve_edge_name(connection, text).await? {
-        return pair_with_address(pod);
-    }
-    let (namespaced, text) = split_namespace(connection, text);
-    if let Some(host) = object_reference::resolve_host(&namespaced, text).await? {
-        let rejected = || ClusterError::Usage(format!("the operator has not accepted `{text}`"));
-        return Ok((
-            *operator_core::resources::host::addresses(&host).first().ok_or_else(rejected)?,
-            None,
-        ));
-    }
-    let name = object_reference::resolve_pod(&namespaced, text).await?;
+    let (namespaced, name) = match object_reference::resolve_target(connection, text).await? {
+        Target::Pod(namespaced, name) => (namespaced, name),
+        Target::Host(host) => {
+            return match operator_core::resources::host::addresses(&host).first() {
+                Some(address) => Ok((*address, None)),
+                None => Err(ClusterError::Usage(format!("the operator has not accepted `{text}`"))),
+            };
+        }
+    };
     let pod =
         object_reference::get_object(&namespaced, "pod", &name, "it was just deleted").await?;
-    pair_with_address(pod)
-}
-
-fn pair_with_address(pod: Pod) -> Result<(IpAddr, Option<Pod>), ClusterError> {
-    let name = pod.name_any();
     match pod_ip_addresses(&pod).first() {
         Some(address) => Ok((*address, Some(pod))),
         None => Err(ClusterError::Usage(format!(
@@ -191,7 +174,7 @@ async fn resolve_service(
             .await?;
         return Ok(all.into_iter().find(|it| cluster_ips_of_service(it).contains(&address)));
     }
-    let (namespaced, text) = split_namespace(connection, text);
+    let (namespaced, text) = object_reference::follow_namespace(connection, text);
     let Some(name) = object_reference::parse_service(text) else {
         return Ok(None);
     };

@@ -3,6 +3,7 @@
 use std::process::ExitCode;
 
 use crds::node_member::LOG_PATH;
+use crds::v1alpha1::GetVpnGroup;
 use futures::{AsyncBufReadExt as _, StreamExt as _, TryStreamExt as _};
 use k8s_openapi::api::core::v1::Pod;
 use kube::ResourceExt;
@@ -65,28 +66,41 @@ async fn stream_log(
 
 impl ClusterSession {
     pub(super) async fn show_logs(&self, args: &LogsArgs) -> Result<ExitCode, CommandError> {
-        let name = args.name.as_str();
-        let mut pods = self.connection.namespaced_api::<Pod>();
-        // Determine whether the argument names a pod or a group. If it has no `KIND/` prefix, look
-        // for a pod first.
-        let (name, named_pod) = match (name.contains('/'), object_reference::parse_group(name)) {
-            (true, Ok(group)) => (group, None),
-            (has_kind, _) => {
-                let pod = if has_kind {
-                    object_reference::resolve_pod(&self.connection, name).await?
-                } else {
-                    name.to_owned()
-                };
-                let found = pods.get_opt(&pod).await;
-                let found =
-                    found.map_err(ClusterError::wrap_api_error(format!("read pod {pod}")))?;
-                (pod, found)
-            }
+        let (connection, name) = object_reference::follow_namespace(&self.connection, &args.name);
+        Self { connection, output: self.output }.show_logs_of(name, args).await
+    }
+
+    /// Returns the pod that `name` means, or `None` for a group. A name without a kind is tried as
+    /// that of a pod, of a group, and of a workload.
+    async fn find_pod_to_log(&self, name: &str) -> Result<Option<Pod>, ClusterError> {
+        let connection = &self.connection;
+        let get_pod = async |name: &str| {
+            let found = connection.namespaced_api::<Pod>().get_opt(name).await;
+            found.map_err(ClusterError::wrap_api_error(format!("read pod {name}")))
         };
+        if name.contains('/') {
+            if object_reference::parse_group(name).is_ok() {
+                return Ok(None);
+            }
+            let (_, pod) = object_reference::resolve_pod(connection, name).await?;
+            return get_pod(&pod).await;
+        }
+        if let Some(pod) = get_pod(name).await? {
+            return Ok(Some(pod));
+        }
+        let local_group = connection.namespaced_api::<GetVpnGroup>().get_opt(name).await;
+        if matches!(local_group, Ok(Some(_))) || self.find_group_ref(name).await.is_some() {
+            return Ok(None);
+        }
+        Ok(object_reference::find_pod_of_workload(connection, name).await)
+    }
+
+    async fn show_logs_of(&self, name: &str, args: &LogsArgs) -> Result<ExitCode, CommandError> {
+        let mut pods = self.connection.namespaced_api::<Pod>();
+        let named_pod = self.find_pod_to_log(name).await?;
         if let Some(pod) = named_pod.as_ref().filter(|pod| uses_node_agent(pod)) {
             return self.print_agent_log(pod, args).await;
         }
-        let name = name.as_str();
         let (names, container) = match named_pod {
             Some(pod) => {
                 let role = labels::role(&pod.metadata);
@@ -94,11 +108,10 @@ impl ClusterSession {
                     Some(labels::ROLE_KEY_SERVER) => key_server::CONTAINER,
                     _ => crds::pod::CONTAINER,
                 };
-                (vec![name.to_owned()], container)
+                (vec![pod.name_any()], container)
             }
             None => {
-                // Look up a group, because no pod matched the name. Fail if the group does not
-                // exist.
+                let name = name.rsplit_once('/').map_or(name, |(_kind, name)| name);
                 let elsewhere = self.follow_group_ref(name).await;
                 let connection = &elsewhere.as_ref().unwrap_or(self).connection;
                 pods = connection.namespaced_api();

@@ -32,8 +32,7 @@ impl ClusterSession {
         fresh: bool,
         dry_run: bool,
     ) -> Result<ExitCode, CommandError> {
-        let connection = &self.connection;
-        let pod = &object_reference::resolve_pod(connection, pod).await?;
+        let (connection, pod) = &object_reference::resolve_pod(&self.connection, pod).await?;
         if dry_run {
             // Query the sidecar even in a dry run, so that an unreachable sidecar is reported.
             member::fetch_status_report(connection, pod).await?;

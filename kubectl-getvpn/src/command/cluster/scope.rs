@@ -43,13 +43,19 @@ impl ClusterSession {
         if !matches!(local, Ok(None)) {
             return None;
         }
+        let namespace = self.find_group_ref(name).await?;
+        runtime::print_error!("note: using group {namespace}/{name}");
+        Some(self.in_namespace(&namespace))
+    }
+
+    /// Returns the other namespace whose group `name` has members in this one.
+    pub(super) async fn find_group_ref(&self, name: &str) -> Option<String> {
         let members: Vec<GroupMember> =
             self.connection.list(None, "list GroupMembers").await.ok()?;
         let groups = members.iter().map(GroupKey::from_member).filter(|it| it.name == name);
         match sorted_unique(groups).as_slice() {
             [group] if group.namespace != self.connection.namespace => {
-                runtime::print_error!("note: using group {}/{name}", group.namespace);
-                Some(self.in_namespace(group.namespace))
+                Some(group.namespace.to_owned())
             }
             _ => None,
         }

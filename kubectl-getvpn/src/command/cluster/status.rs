@@ -18,8 +18,9 @@ use crate::cluster::diagnosis::{self, NamespaceSnapshot, Resource};
 use crate::cluster::diagnosis_context::{fetch_operator_objects, record_agents};
 use crate::cluster::error::{ClusterError, describe_api_error};
 use crate::cluster::keying;
+use crate::cluster::object_reference::{Target, resolve_target};
 use crate::cluster::table::{self, Column, render, render_section, render_structured};
-use crate::cluster::{addresses, member, object_reference, resources};
+use crate::cluster::{addresses, member, resources};
 use crate::command::CommandError;
 use crate::report::list_associations;
 use crate::report::traffic::Traffic;
@@ -255,9 +256,12 @@ impl ClusterSession {
     }
 
     pub(super) async fn show_encrypt_status(&self, pod: &str) -> Result<ExitCode, CommandError> {
-        let pod = object_reference::resolve_pod(&self.connection, pod).await?;
-        let mut state = member::fetch_status_report(&self.connection, &pod).await?;
-        addresses::resolve_dropped_packet_sources(&self.connection, [&mut state]).await;
+        let (connection, pod) = match resolve_target(&self.connection, pod).await? {
+            Target::Pod(connection, pod) => (connection, pod),
+            Target::Host(host) => return self.show_host_status(&host),
+        };
+        let mut state = member::fetch_status_report(&connection, &pod).await?;
+        addresses::resolve_dropped_packet_sources(&connection, [&mut state]).await;
         if self.output.is_structured() {
             try_print!("{}", render_structured(self.output, &state));
             return Ok(ExitCode::SUCCESS);
@@ -277,7 +281,7 @@ impl ClusterSession {
             ("Unencrypted by exception", format_counters(&firewall["bypassed"])),
             ("Source in no permit rule", format_counters(&firewall["unmatched"])),
         ];
-        let heading = format!("Member {}/{pod}", self.connection.namespace);
+        let heading = format!("Member {}/{pod}", connection.namespace);
         try_println!("{}", render_section(&heading, &lines));
         for group in array_items(&state["groups"]) {
             try_println!(
