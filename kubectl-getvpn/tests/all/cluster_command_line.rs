@@ -41,6 +41,7 @@ fn server_with_groups(names: &'static [&'static str]) -> ApiServer {
                 let in_other = [group("other", "lan")];
                 list(&[in_shop, in_other.to_vec()].concat())
             }
+            None if path.contains("/pods/") => not_found(),
             None => list(&[]),
         }
     })

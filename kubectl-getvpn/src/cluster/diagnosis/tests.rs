@@ -137,7 +137,7 @@ fn missing_keys_and_unencrypted_packets_are_reported_with_runbooks() {
     let findings = diagnose(&snapshot);
     assert_eq!(reasons(&snapshot), ["NotRegistered", "clear_inbound"]);
     assert!(findings[0].message.contains("no answer"), "{findings:?}");
-    assert!(findings[1].remedy.contains("clear-traffic"), "{findings:?}");
+    assert!(findings[1].remedy.contains("#unencrypted-traffic"), "{findings:?}");
 }
 
 #[test]

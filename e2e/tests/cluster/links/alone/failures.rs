@@ -27,7 +27,7 @@ fn old_and_new_pods_encrypt_while_the_operators_are_apart() {
         site.wait_for_link("OperatorUnreachable");
     }
     sites.expect("link status west east", 3, "cannot reach the operator");
-    sites.expect("--context west diagnose -n getvpn-system", 3, "link-broken.md");
+    sites.expect("--context west diagnose -n getvpn-system", 3, "#a-link-is-not-established");
     let new = [
         [sites.west.new_pod(SHOP, "new"), sites.east.new_pod(SIDECARS, "new")],
         [sites.west.new_pod(SIDECARS, "new"), sites.east.new_pod(SHOP, "new")],
