@@ -10,7 +10,7 @@ use std::net::{IpAddr, SocketAddr};
 use std::os::fd::{AsFd, OwnedFd};
 use std::os::unix::net::UnixStream;
 use std::sync::{Mutex, OnceLock};
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use runtime::lock;
 use serde::de::DeserializeOwned;
@@ -23,7 +23,37 @@ use crate::descriptors::receive_fd;
 
 const TIMEOUT: Duration = Duration::from_secs(5);
 
-static CHANNEL: OnceLock<Mutex<UnixStream>> = OnceLock::new();
+static CHANNEL: OnceLock<Mutex<Channel>> = OnceLock::new();
+
+struct Channel {
+    stream: UnixStream,
+    /// Whether the agent still owes a socket to a call that has timed out. The next call takes it.
+    is_requested: bool,
+}
+
+impl Channel {
+    /// Returns a socket for one call. This must not wait for ever, because a handover waits for
+    /// the member's blocking tasks, and the agent that it replaces may hang.
+    fn open_socket(&mut self, deadline: Instant) -> io::Result<UnixStream> {
+        if !self.is_requested {
+            self.stream.write_all(&[0])?;
+            self.is_requested = true;
+        }
+        // A timeout of zero is invalid.
+        let timeout = deadline.saturating_duration_since(Instant::now());
+        self.stream.set_read_timeout(Some(timeout.max(Duration::from_millis(1))))?;
+        let received = receive_fd(&self.stream);
+        // With a timeout, a signal ends the wait too.
+        if let Err(error) = &received
+            && matches!(error.kind(), io::ErrorKind::WouldBlock | io::ErrorKind::Interrupted)
+        {
+            return Err(io::Error::new(io::ErrorKind::TimedOut, "the node agent does not respond"));
+        }
+        self.is_requested = false;
+        let (_, socket) = received?;
+        Ok(socket.ok_or(io::ErrorKind::InvalidData)?.into())
+    }
+}
 
 /// A request on behalf of the member's own pod.
 #[derive(Debug, Serialize, Deserialize)]
@@ -52,8 +82,8 @@ pub struct OperatorRequest {
 
 /// Takes standard input as the channel.
 pub fn attach() -> io::Result<()> {
-    let channel = UnixStream::from(io::stdin().as_fd().try_clone_to_owned()?);
-    CHANNEL.get_or_init(|| Mutex::new(channel));
+    let stream = UnixStream::from(io::stdin().as_fd().try_clone_to_owned()?);
+    CHANNEL.get_or_init(|| Mutex::new(Channel { stream, is_requested: false }));
     Ok(())
 }
 
@@ -63,11 +93,9 @@ pub(crate) fn is_attached() -> bool {
 }
 
 fn send(call: &Call) -> io::Result<UnixStream> {
-    let mut channel = lock(CHANNEL.get().ok_or(io::ErrorKind::NotConnected)?);
-    channel.write_all(&[0])?;
-    let (_, socket) = receive_fd(&channel)?;
-    drop(channel);
-    let stream = UnixStream::from(socket.ok_or(io::ErrorKind::InvalidData)?);
+    // The wait for the lock counts, so that the timeouts of concurrent calls do not add up.
+    let deadline = Instant::now() + TIMEOUT;
+    let stream = lock(CHANNEL.get().ok_or(io::ErrorKind::NotConnected)?).open_socket(deadline)?;
     stream.set_read_timeout(Some(TIMEOUT))?;
     write_message(&stream, call)?;
     Ok(stream)
@@ -78,7 +106,7 @@ pub(crate) fn call<T: DeserializeOwned>(call: &Call) -> Result<T, RequestError> 
     read_message::<Response<T>>(send(call)?)?.into_result()
 }
 
-/// Like [`call`], without a timeout. Dropping the future cancels the call.
+/// Like [`call`], without a timeout for the response. Dropping the future cancels the call.
 pub(crate) async fn call_async<T: DeserializeOwned>(call: Call) -> Result<T, RequestError> {
     let stream = crate::run_blocking(move || send(&call)).await?;
     stream.set_nonblocking(true)?;
@@ -96,4 +124,30 @@ pub(crate) fn open(call: &Call) -> io::Result<OwnedFd> {
     }
     let refusal = read_message::<Response<()>>(stream)?.into_result().err();
     Err(refusal.map_or(io::ErrorKind::InvalidData.into(), io::Error::other))
+}
+
+#[cfg(test)]
+mod tests {
+    use std::io::Read;
+
+    use super::*;
+    use crate::descriptors::send_fd;
+
+    #[test]
+    fn a_hung_agent_blocks_no_call_and_its_late_socket_is_used() {
+        let (stream, mut agent) = UnixStream::pair().expect("sockets");
+        let mut channel = Channel { stream, is_requested: false };
+        for _ in 0..3 {
+            let error = channel.open_socket(Instant::now()).expect_err("no response");
+            assert_eq!(error.kind(), io::ErrorKind::TimedOut);
+        }
+        assert_eq!(agent.read(&mut [0; 8]).expect("requests"), 1);
+
+        let (socket, _peer) = UnixStream::pair().expect("sockets");
+        send_fd(&agent, 0, socket.as_fd()).expect("sent");
+        channel.open_socket(Instant::now() + TIMEOUT).expect("the late socket");
+        channel.open_socket(Instant::now()).expect_err("no response");
+        drop(channel);
+        assert_eq!(agent.read_to_end(&mut Vec::new()).expect("requests"), 1);
+    }
 }
