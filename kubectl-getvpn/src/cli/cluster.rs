@@ -315,7 +315,7 @@ pub enum ClusterCommand {
         #[arg(long)]
         retry: bool,
     },
-    /// List who talked to whom in the last hour, how much, and whether it was encrypted
+    /// List who talked to whom for up to an hour, how much, and whether it was encrypted
     #[command(
         after_help = "Examples:\n  kubectl getvpn edges -n shop\n  kubectl getvpn edges -A -o dot | dot -Tsvg > edges.svg"
     )]

@@ -47,6 +47,10 @@ pub enum ClusterError {
         group: String,
         message: String,
     },
+    #[error(
+        "pod {namespace}/{pod} is not a member; see its label `getvpn.dev/inject`, and `kubectl getvpn diagnose -n {namespace}`"
+    )]
+    NotMember { namespace: String, pod: String },
     /// A sidecar did not respond as expected.
     #[error("member {pod}: {message}")]
     Member {

@@ -190,6 +190,12 @@ async fn load_tls_config(
             Err(_) => operation.push_str(&format!(" or the read-only certificate in {reader}")),
         }
     }
+    if matches!(&found, Err(kube::Error::Api(status)) if status.code == 404) {
+        let message = format!(
+            "the operator has not created the Secret {secret_name} yet; a new group takes a minute to start"
+        );
+        return Err(ClusterError::KeyServers { group: group.to_owned(), message });
+    }
     let secret = found.map_err(ClusterError::wrap_api_error(operation))?;
     let data = secret.data.unwrap_or_default();
     let unusable = |error: &dyn std::fmt::Display| ClusterError::Credentials {

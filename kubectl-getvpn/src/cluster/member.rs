@@ -9,7 +9,7 @@ use k8s_openapi::api::core::v1::Pod;
 use kube::ResourceExt;
 use kube::api::{AttachParams, ListParams};
 use operator_core::objects::labels;
-use operator_core::resources::group_member::pods::{is_ready, uses_node_agent};
+use operator_core::resources::group_member::pods::{all_containers, is_ready, uses_node_agent};
 use serde_json::Value;
 use tokio::io::AsyncReadExt;
 
@@ -105,8 +105,12 @@ pub async fn exec(
     command: &[&str],
 ) -> Result<String, ClusterError> {
     let (connection, name) = &split_namespaced_name(connection, name);
-    let Some(object) = get_pod_if_using_node_agent(connection, name).await? else {
-        return exec_in_container(connection, name, pod::CONTAINER, command).await;
+    let object = match get_pod(connection, name).await? {
+        Some(object) if uses_node_agent(&object) => object,
+        other => {
+            other.iter().try_for_each(require_sidecar)?;
+            return exec_in_container(connection, name, pod::CONTAINER, command).await;
+        }
     };
     let (namespace, agent) = find_node_agent(connection, &object).await?;
     let uid = object.uid().unwrap_or_default();
@@ -130,14 +134,18 @@ fn split_namespaced_name<'a>(connection: &Connection, name: &'a str) -> (Connect
     }
 }
 
-/// Fetches a pod. Returns `None` if the pod does not exist or does not use a node agent.
-async fn get_pod_if_using_node_agent(
-    connection: &Connection,
-    name: &str,
-) -> Result<Option<Pod>, ClusterError> {
+/// Fails for a pod without a node agent that has no sidecar either.
+pub fn require_sidecar(object: &Pod) -> Result<(), ClusterError> {
+    if all_containers(object).any(|container| container.name == pod::CONTAINER) {
+        return Ok(());
+    }
+    let namespace = object.namespace().unwrap_or_default();
+    Err(ClusterError::NotMember { namespace, pod: object.name_any() })
+}
+
+async fn get_pod(connection: &Connection, name: &str) -> Result<Option<Pod>, ClusterError> {
     let object = connection.namespaced_api::<Pod>().get_opt(name).await;
-    let object = object.map_err(ClusterError::wrap_api_error(format!("read pod {name}")))?;
-    Ok(object.filter(uses_node_agent))
+    object.map_err(ClusterError::wrap_api_error(format!("read pod {name}")))
 }
 
 /// Retries a request through a port forward if RBAC denied access to the pod's node agent.
@@ -153,7 +161,7 @@ pub async fn retry_by_port_forward(
 ) -> Result<String, ClusterError> {
     let (connection, name) = &split_namespaced_name(connection, name);
     if !result.as_ref().is_err_and(ClusterError::is_forbidden)
-        || get_pod_if_using_node_agent(connection, name).await?.is_none()
+        || !get_pod(connection, name).await?.as_ref().is_some_and(uses_node_agent)
     {
         return result;
     }

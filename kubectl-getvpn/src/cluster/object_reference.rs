@@ -42,6 +42,22 @@ fn is_kind(word: &str) -> bool {
         || find_workload_kind(word).is_some()
 }
 
+/// Converts the other forms in which commands print a member, `Service shop/api`, `host shop/db`
+/// and `FQDN:db-0.data.member.getvpn`, to a reference.
+pub fn normalize(text: &str) -> String {
+    if let Some((kind, object)) = text.split_once(' ') {
+        return match object.split_once('/') {
+            Some((namespace, name)) => format!("{namespace}/{kind}/{name}"),
+            None => format!("{kind}/{object}"),
+        };
+    }
+    let identity = text.strip_prefix("FQDN:").unwrap_or(text);
+    match identity.strip_suffix(".member.getvpn").and_then(|rest| rest.rsplit_once('.')) {
+        Some((name, namespace)) => format!("{namespace}/{name}"),
+        None => text.to_owned(),
+    }
+}
+
 /// Splits the namespace off a reference. A namespace that has the name of a kind needs the form
 /// `NAMESPACE/KIND/NAME`, because `KIND/NAME` means what it does in kubectl.
 pub fn split_namespace(text: &str) -> (Option<&str>, &str) {
@@ -79,9 +95,9 @@ fn parse_name<K: Resource<DynamicType = ()>>(text: &str, short: &str) -> Result<
     })
 }
 
-/// Parses a reference to a group. See [`take_namespace`].
+/// Parses a reference to a group, or to one of its GroupMembers. See [`take_namespace`].
 pub fn parse_group(text: &str) -> Result<String, String> {
-    parse_name::<GetVpnGroup>(text, "gvg")
+    parse_name::<GetVpnGroup>(text, "gvg").or_else(|error| parse_group_member(text).or(Err(error)))
 }
 
 /// Parses a reference to a GroupMember. See [`take_namespace`].
@@ -196,9 +212,10 @@ pub enum Target {
     Host(Box<GroupMember>),
 }
 
-/// Resolves a reference to a pod, a host or a workload. A name without a kind is tried in that
-/// order. For a workload, a pod with a running member is preferred.
+/// Resolves a reference to a pod, a host, a workload or a Service. A name without a kind is tried
+/// in that order. For a workload, a pod with a running member is preferred.
 pub async fn resolve_target(connection: &Connection, text: &str) -> Result<Target, ClusterError> {
+    let text = &normalize(text);
     let (namespace, _) = split_namespace(text);
     let (connection, rest) = follow_namespace(connection, text);
     if let Some(namespace) = namespace {
@@ -245,6 +262,9 @@ pub async fn resolve_target(connection: &Connection, text: &str) -> Result<Targe
         if let Some(pod) = find_pod_of_workload(&connection, name).await {
             return Ok(Target::Pod(connection.into(), pod.name_any()));
         }
+        if let Ok(pod) = resolve_workload_pod(&connection, "service", name).await {
+            return Ok(Target::Pod(connection.into(), pod));
+        }
     }
     let getvpn_pods = ListParams::default().labels(labels::ROLE_LABEL);
     let fallback_hint = "`kubectl get pods -A` lists all pods";
@@ -265,17 +285,19 @@ pub async fn resolve_pod(
     }
 }
 
-/// Finds a pod of the workload that `edges` calls `name`. This is the last guess about a name, so
+/// Finds a pod of the workload that `edges` calls `name`. This is a guess about the name, so
 /// an error only means that there is none.
-pub async fn find_pod_of_workload(connection: &Connection, name: &str) -> Option<Pod> {
+async fn find_pod_of_workload(connection: &Connection, name: &str) -> Option<Pod> {
     let mut pods: Vec<Pod> = connection.list(None, "list pods").await.ok()?;
-    pods.retain(|pod| workload_name(pod) == name && !is_finished_or_terminating(pod));
+    pods.retain(|pod| workload_name(pod) == name);
     choose_pod(&pods).cloned()
 }
 
-/// Prefers a pod with a running member, and then the first by name.
+/// Prefers a pod that stays, then one with a running member, and then the first by name.
 fn choose_pod(pods: &[Pod]) -> Option<&Pod> {
-    pods.iter().min_by_key(|pod| (!member::has_running_member(pod), pod.name_any()))
+    pods.iter().min_by_key(|pod| {
+        (is_finished_or_terminating(pod), !member::has_running_member(pod), pod.name_any())
+    })
 }
 
 fn find_workload_kind(kind: &str) -> Option<ApiResource> {
@@ -359,6 +381,18 @@ mod tests {
             assert!(parse_group(text).is_err(), "{text}");
         }
         assert_eq!(parse_group_member("gvm/edge").as_deref(), Ok("edge"));
+    }
+
+    #[test]
+    fn normalizes_printed_names() {
+        for (printed, reference) in [
+            ("Service shop/api", "shop/Service/api"),
+            ("host db", "host/db"),
+            ("FQDN:db.0.data.member.getvpn", "data/db.0"),
+            ("shop/api", "shop/api"),
+        ] {
+            assert_eq!(normalize(printed), reference);
+        }
     }
 
     #[test]

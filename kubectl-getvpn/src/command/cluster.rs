@@ -84,7 +84,10 @@ pub(crate) fn run(
             session.require_namespace().await?;
         }
         let elsewhere = match command.group_name() {
-            Some(name) => session.follow_group_ref(name).await,
+            Some(name) => {
+                session.replace_member_name(name).await;
+                session.follow_group_ref(name).await
+            }
             None => None,
         };
         elsewhere.as_ref().unwrap_or(session).run(command).await

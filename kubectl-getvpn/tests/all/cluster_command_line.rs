@@ -49,7 +49,7 @@ fn server_with_groups(names: &'static [&'static str]) -> ApiServer {
 
 /// Serves `deployment/web` and its pods `web-0` and `web-1`. Only `web-1` has a running sidecar.
 fn serve_pods(line: &str) -> MockResponse {
-    let pod = |name: &str| json!({"apiVersion": "v1", "kind": "Pod", "metadata": {"name": name, "namespace": "shop"}});
+    let pod = |name: &str| json!({"apiVersion": "v1", "kind": "Pod", "metadata": {"name": name, "namespace": "shop"}, "spec": {"containers": [{"name": if name == "db" { "db" } else { "getvpn" }}]}});
     let mut member = pod("web-1");
     member["metadata"]["ownerReferences"] = json!([{"apiVersion": "apps/v1", "kind": "StatefulSet", "name": "web", "uid": "1", "controller": true}]);
     member["status"] = json!({"initContainerStatuses": [{
@@ -69,6 +69,7 @@ fn serve_pods(line: &str) -> MockResponse {
         }
         "/api/v1/namespaces/shop/pods" => list(&[pod("web-0"), member]),
         "/api/v1/pods" => list(&[pod("web-0"), member]),
+        "/api/v1/namespaces/shop/pods/db" => Some((200, pod("db"))),
         "/api/v1/namespaces/shop/pods/web-0" => Some((200, pod("web-0"))),
         "/api/v1/namespaces/shop/pods/web-1" => Some((200, member)),
         _ => not_found(),
@@ -173,9 +174,14 @@ fn resolves_pod_and_workload_references() {
 #[test]
 fn commands_accept_the_names_that_others_print() {
     for command in ["encrypt-status", "reregister", "logs"] {
-        for (named, pod) in
-            [("shop/web", "web-1"), ("shop/web-0", "web-0"), ("shop/deployment/web", "web-1")]
-        {
+        let (_, _, stderr) = run(&ApiServer::start(serve_pods), &[command, "shop/db"]);
+        assert!(stderr.contains("shop/db is not a member"), "{command}: {stderr}");
+        for (named, pod) in [
+            ("shop/web", "web-1"),
+            ("shop/web-0", "web-0"),
+            ("FQDN:web-0.shop.member.getvpn", "web-0"),
+            ("shop/deployment/web", "web-1"),
+        ] {
             let server = ApiServer::start(serve_pods);
             let (_, _, stderr) = run(&server, &[command, named, "-n", "other"]);
             let path = format!("/api/v1/namespaces/shop/pods/{pod}/");
@@ -190,6 +196,26 @@ fn commands_accept_the_names_that_others_print() {
         let lines: Vec<String> = server.requests.try_iter().map(|it| it.line).collect();
         assert!(lines.iter().any(|it| it.contains(GROUPS_PATH)), "{line}: {stderr}");
         assert!(!lines.iter().any(|it| it.contains("/other/")), "{line}: {lines:?}");
+    }
+}
+
+#[test]
+fn a_group_member_stands_for_its_group() {
+    let server = ApiServer::start(|line| {
+        let member = json!({
+            "apiVersion": "getvpn.dev/v1alpha1", "kind": "GroupMember",
+            "metadata": {"name": "protected", "namespace": "shop"},
+            "spec": {"groupRef": {"name": "lan", "namespace": "other"}},
+        });
+        match line.split([' ', '?']).nth(1).unwrap_or_default() {
+            path if path.ends_with("/groupmembers") => list(&[member]),
+            path if path.ends_with("/groupmembers/protected") => Some((200, member)),
+            _ => not_found(),
+        }
+    });
+    for named in ["shop/protected", "groupmember/protected"] {
+        let (_, _, stderr) = run(&server, &["migration", named]);
+        assert!(stderr.contains("using group other/lan"), "{named}: {stderr}");
     }
 }
 

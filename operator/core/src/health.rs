@@ -223,7 +223,7 @@ pub fn read<'a>(subject: impl Into<Subject<'a>>, now: i64) -> Vec<Problem> {
             conditions::list_problems(subject.kind, subject.name(), subject.conditions);
         if !subject.conditions.is_empty() {
             let message = "the operator is older than this plugin, so it is unknown whether encrypted packets pass between nodes, a CA is about to expire, or a namespace has lost its protection";
-            let remedy = "`kubectl getvpn connectivity-test` tests the paths; `kubectl getvpn install` upgrades";
+            let remedy = "`kubectl getvpn connectivity-test` tests the paths; `kubectl getvpn install` upgrades, after which this note stays for a moment";
             subject.recorder(&mut problems).add(
                 Severity::Note,
                 REASON_OPERATOR_TOO_OLD,

@@ -42,7 +42,7 @@ pub(super) fn check(row: &Value, findings: &mut Vec<Problem>) {
                 None => (
                     "GetVpnGroup",
                     group,
-                    "`kubectl describe pods -l getvpn.dev/role=key-server` shows why a key server does not start",
+                    "`kubectl describe pods -A -l getvpn.dev/role=key-server` shows why a key server does not start",
                 ),
             };
             Recorder::new(kind, &name, findings).add_error("NoAnswer", &error, remedy);

@@ -39,7 +39,7 @@ pub(super) fn check(state: &ClusterState, report: &mut Report) {
             Severity::Warning,
             "UnknownNetworkPlugin",
             "the network plugin is not recognised, so its MTU, its CNI directories and its handling of Services were not checked",
-            "run `protect --rehearse` first; it shows whether encrypted packets pass, and changes no traffic",
+            "a rehearsal shows whether encrypted packets pass before any traffic changes; `protect --rehearse` stops after it",
         );
     }
     report.cluster.network_plugins = names;

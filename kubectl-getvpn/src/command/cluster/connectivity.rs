@@ -132,7 +132,12 @@ impl ClusterSession {
         }
         let mut probes = Vec::new();
         for (from, peer, flow) in pairs {
-            probes.push(send_probe(connection, &from.pod, &peer.pod, flow).await);
+            let probe = send_probe(connection, &from.pod, &peer.pod, flow).await;
+            // Each of these takes seconds, and the table comes last.
+            if probe.answered == Some(false) {
+                runtime::print_error!("note: {} gets no response from {}", from.pod, peer.pod);
+            }
+            probes.push(probe);
         }
         if has_mesh {
             runtime::print_error!(
@@ -169,6 +174,11 @@ impl ClusterSession {
                 answered + unanswered,
                 count_plaintext_packets(&probes)
             );
+            if unanswered > 0 {
+                runtime::print_error!(
+                    "note: members need UDP port 4500 between their addresses. Once an application has tried a blocked path for a minute, `kubectl getvpn diagnose` names its nodes"
+                );
+            }
         }
         Ok(exit_code_for_checks(success))
     }

@@ -98,7 +98,10 @@ fn describe_checks(facts: &SnapshotsByNamespace, skipped: &Skipped) -> String {
     );
     let mut checked =
         vec!["the status of the resources", "the paths between members that are in use"];
-    let mut unchecked = vec!["idle paths, which `connectivity-test` probes".to_owned()];
+    let mut unchecked = vec![
+        "idle paths, which `connectivity-test` probes".to_owned(),
+        "paths that began to fail in the last minute or so".to_owned(),
+    ];
     for (is_checked, part) in [
         (!skipped.operator, "the operator"),
         (skipped.groups == 0 && count(|facts| facts.key_servers.len()) > 0, "the key servers"),

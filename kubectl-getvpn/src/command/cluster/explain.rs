@@ -174,7 +174,8 @@ async fn resolve_service(
             .await?;
         return Ok(all.into_iter().find(|it| cluster_ips_of_service(it).contains(&address)));
     }
-    let (namespaced, text) = object_reference::follow_namespace(connection, text);
+    let text = object_reference::normalize(text);
+    let (namespaced, text) = object_reference::follow_namespace(connection, &text);
     let Some(name) = object_reference::parse_service(text) else {
         return Ok(None);
     };

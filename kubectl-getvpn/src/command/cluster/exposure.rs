@@ -75,6 +75,10 @@ impl ClusterSession {
             if !exceptions.is_empty() {
                 page += "\nTo allow these flows, add this to its `spec`:\n\n";
                 page += &render_structured(OutputFormat::Yaml, &exceptions);
+                if !outgoing.is_empty() {
+                    page +=
+                        "\nThe two proposals are independent. To apply both, join their lists.\n";
+                }
             }
             let lasting = outgoing.iter().filter(|row| row.reason != ExposureReason::Migrating);
             let unselectable =

@@ -66,8 +66,15 @@ async fn stream_log(
 
 impl ClusterSession {
     pub(super) async fn show_logs(&self, args: &LogsArgs) -> Result<ExitCode, CommandError> {
-        let (connection, name) = object_reference::follow_namespace(&self.connection, &args.name);
-        Self { connection, output: self.output }.show_logs_of(name, args).await
+        let text = object_reference::normalize(&args.name);
+        let (connection, name) = object_reference::follow_namespace(&self.connection, &text);
+        let session = Self { connection, output: self.output };
+        // `keyservers` lists the pods of a group in another namespace without that namespace.
+        let elsewhere = match name.rsplit_once("-ks-") {
+            Some((group, _ordinal)) => session.follow_group_ref(group).await,
+            None => None,
+        };
+        elsewhere.unwrap_or(session).show_logs_of(name, args).await
     }
 
     /// Returns the pod that `name` means, or `None` for a group. A name without a kind is tried as
@@ -92,7 +99,10 @@ impl ClusterSession {
         if matches!(local_group, Ok(Some(_))) || self.find_group_ref(name).await.is_some() {
             return Ok(None);
         }
-        Ok(object_reference::find_pod_of_workload(connection, name).await)
+        match object_reference::resolve_pod(connection, name).await {
+            Ok((_, pod)) => get_pod(&pod).await,
+            Err(_) => Ok(None),
+        }
     }
 
     async fn show_logs_of(&self, name: &str, args: &LogsArgs) -> Result<ExitCode, CommandError> {
@@ -106,7 +116,10 @@ impl ClusterSession {
                 let role = labels::role(&pod.metadata);
                 let container = match role {
                     Some(labels::ROLE_KEY_SERVER) => key_server::CONTAINER,
-                    _ => crds::pod::CONTAINER,
+                    _ => {
+                        member::require_sidecar(&pod)?;
+                        crds::pod::CONTAINER
+                    }
                 };
                 (vec![pod.name_any()], container)
             }

@@ -48,6 +48,17 @@ impl ClusterSession {
         Some(self.in_namespace(&namespace))
     }
 
+    /// Replaces the name of a GroupMember with that of its group, unless a group has that name too.
+    pub(super) async fn replace_member_name(&self, name: &mut String) {
+        let local = self.connection.namespaced_api::<GetVpnGroup>().get_opt(name).await;
+        if matches!(local, Ok(None))
+            && let Ok(member) = self.connection.namespaced_api::<GroupMember>().get(name).await
+            && self.find_group_ref(name).await.is_none()
+        {
+            *name = member.spec.group_ref.name;
+        }
+    }
+
     /// Returns the other namespace whose group `name` has members in this one.
     pub(super) async fn find_group_ref(&self, name: &str) -> Option<String> {
         let members: Vec<GroupMember> =

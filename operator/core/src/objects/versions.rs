@@ -55,7 +55,7 @@ pub fn describe_newer_members<'a>(
         .map(|(_, member)| format!("`{}` ({})", member.name, member.version));
     let newer = join_truncated(newer)?;
     Some(format!(
-        "members are newer than key server `{}` ({}): {newer}; upgrade the key servers first, or a rekey may fail",
+        "members are newer than key server `{}` ({}): {newer}; a rekey may fail until the operator has upgraded the key servers, so check that their image is neither pinned nor missing",
         server.name, server.version
     ))
 }

@@ -191,7 +191,7 @@ pub fn describe_absent_status(member: &GroupMember) -> Option<String> {
     }
     let pods = status.and_then(|status| status.pods.as_ref());
     pods.is_none_or(|pods| pods.injected > 0).then(|| {
-        "no counts; they come only from pods and joined hosts of a group with a `between: Members` rule".to_owned()
+        "no counts; they take up to a minute, and come only from pods and joined hosts of a group with a `between: Members` rule".to_owned()
     })
 }
 
@@ -223,10 +223,10 @@ fn find_reasons(
         let text = "its members do not encrypt, because their migration is at `InboundOnly`";
         reasons.push((Answer::No, text.to_owned()));
     }
-    if !evidence.left_out.is_empty() {
+    if let Some(last) = evidence.left_out.iter().map(|found| found.last_time.0).max() {
         let names = evidence.left_out.iter().map(|found| found.name.as_str());
         let names = join_names(names, evidence.left_out.len());
-        reasons.push((Answer::No, format!("pods ran without a member: {names}")));
+        reasons.push((Answer::No, format!("pods ran without a member: {names} (last at {last})")));
     }
     let plaintext = evidence.plaintext.iter();
     reasons.extend(plaintext.map(|finding| (Answer::No, describe_plaintext(finding))));

@@ -119,7 +119,7 @@ fn reports_members_newer_than_key_server() {
     assert_eq!(
         message_for(&["0.10.0", "0.9.0", "0.10.0"], &mixed).as_deref(),
         Some(
-            "members are newer than key server `voice-ks-1` (0.9.0): `web-0` (0.10.0), `web-2` (0.10.0); upgrade the key servers first, or a rekey may fail"
+            "members are newer than key server `voice-ks-1` (0.9.0): `web-0` (0.10.0), `web-2` (0.10.0); a rekey may fail until the operator has upgraded the key servers, so check that their image is neither pinned nor missing"
         )
     );
     assert_eq!(
