@@ -83,6 +83,11 @@ impl TrafficMeter {
                 continue;
             }
             explain(&mut flow);
+            // An outsider's counter outlasts the start of `outsiders: Deny`. Only its new packets
+            // are refused.
+            if gained == 0 && flow.treatment.verdict() != Verdict::Plaintext {
+                continue;
+            }
             let idle = Duration::from_secs(idle_seconds.into());
             let seen = now.checked_sub(idle).unwrap_or(now);
             if is_plaintext {
@@ -203,6 +208,23 @@ mod tests {
             let flows = send(&mut meter, counters, true).remove(0).flows;
             assert_eq!(flows[0].0.treatment, Treatment::Exception);
             assert_eq!(flows.iter().map(|it| it.1).collect::<Vec<_>>(), expected);
+        }
+    }
+
+    #[test]
+    fn an_outsider_is_refused_only_with_new_packets() {
+        let now = Instant::now();
+        let mut meter = TrafficMeter::default();
+        for (value, treatment, expected) in [
+            (100, Treatment::Outsider, vec![100]),
+            (100, Treatment::OutsiderRefused, vec![]),
+            (160, Treatment::OutsiderRefused, vec![60]),
+        ] {
+            let counters = vec![counter(CounterKind::Classified, Treatment::Outsider, 80, value)];
+            meter.record(counters, false, now, |flow| flow.treatment = treatment);
+            meter.hurry();
+            let flows = meter.poll_messages(None, now).remove(0).flows;
+            assert_eq!(flows.iter().map(|flow| flow.1).collect::<Vec<_>>(), expected);
         }
     }
 
