@@ -155,10 +155,13 @@ pub const OPERATOR_AUTHORITIES: &str = OPERATOR_CA_FINGERPRINTS;
 /// [`SERVER_NAME_FILE`].
 pub const OPERATOR_NAME: &str = "GETVPN_OPERATOR_NAME";
 
+/// The end of every [`identity`].
+pub const IDENTITY_SUFFIX: &str = ".member.getvpn";
+
 /// Returns the IKE identity (RFC 7296 §3.5, ID_FQDN) of a pod's member.
 #[must_use]
 pub fn identity(pod: &str, namespace: &str) -> String {
-    format!("{pod}.{namespace}.member.getvpn")
+    format!("{pod}.{namespace}{IDENTITY_SUFFIX}")
 }
 
 /// Returns the IKE identity (ID_FQDN) that all key servers in a StatefulSet share.
