@@ -7,6 +7,7 @@ mod help;
 mod keys;
 mod link;
 mod member;
+mod protect;
 mod site;
 
 use std::net::IpAddr;
@@ -15,8 +16,7 @@ use std::path::PathBuf;
 use clap::{Args, Parser, Subcommand};
 
 pub use self::cluster::{
-    Check, ClusterCommand, InstallArgs, ListArgs, LogsArgs, NamespaceArgs, Part, ProtectArgs,
-    ReportArgs, UninstallArgs,
+    Check, ClusterCommand, InstallArgs, ListArgs, LogsArgs, ReportArgs, UninstallArgs,
 };
 use self::completion::CompletionTarget;
 pub(crate) use self::help::command_with_grouped_help;
@@ -24,6 +24,7 @@ pub use self::keys::{MemberName, RsaCommand};
 pub(crate) use self::link::parse_site_name;
 pub use self::link::{AddLinkArgs, ClusterPair, LinkCommand};
 pub use self::member::{AddHostArgs, MemberCommand};
+pub use self::protect::{NamespaceArgs, Part, ProtectArgs};
 pub use self::site::{SiteArgs, SiteCommand};
 pub use crate::cluster::arguments::ClusterArguments;
 pub use crate::cluster::table::OutputFormat;

@@ -3,24 +3,25 @@
 //! Three things are checked, in order: the member's exemptions (`bypass`), the group's rules, and
 //! whether the member encrypts outbound traffic at all (`direction`).
 
+mod bypass;
 mod links;
 mod pods;
 mod query;
 
 use std::fmt;
 
+use crds::feed::FlowDirection;
 use crds::policy::{Action, Direction, GroupPolicy, Rule};
-use crds::v1alpha1::{Flow, GroupMember, MemberDirection};
-use operator_core::member_status::policy_coverage::bypass_flow_to_deny_rules;
-use operator_core::pods::bypass_pods::to_wildcard_flow;
+use crds::v1alpha1::{GroupMember, MemberDirection};
 use operator_core::resources::rule_expansion::{reverse_rule, rule_covers};
 use operator_core::traffic::explain::{PolicyMatch, rules_in_order};
 use serde::Serialize;
 
 pub(crate) use links::explain_packet_over_link;
-pub(crate) use pods::{PacketEndpoint, explain_packet_between};
+pub(crate) use pods::{PacketEndpoint, PodLabels, explain_packet_between};
 pub(crate) use query::{PacketQuery, parse_protocol};
 
+use bypass::{Peer, list_bypasses};
 use query::RuleMatch;
 use testbed::error::LabError;
 use testbed::plan::LabPlan;
@@ -119,11 +120,13 @@ fn explain_outbound_packet(
     };
     let members: Vec<&GroupMember> = resources.members.iter().filter(joins).collect();
     if policies.len() > 1 || members.is_empty() {
-        let verdict = describe_packet_verdict(policies, &members, query);
+        let verdict = describe_packet_verdict(policies, &members, query, Peer::Unknown);
         return vec![explanation(None, &verdict)];
     }
-    let verdicts: Vec<String> =
-        members.iter().map(|member| describe_packet_verdict(policies, &[*member], query)).collect();
+    let verdicts: Vec<String> = members
+        .iter()
+        .map(|member| describe_packet_verdict(policies, &[*member], query, Peer::Unknown))
+        .collect();
     match verdicts.split_first() {
         Some((first, others)) if others.iter().all(|other| other == first) => {
             vec![explanation(None, first)]
@@ -144,42 +147,16 @@ fn describe_packet_verdict(
     policies: &[&GroupPolicy],
     members: &[&GroupMember],
     query: &PacketQuery,
+    peer: Peer,
 ) -> String {
     let mut output = String::new();
-    let rule_match = |flow: &Flow| {
-        // Check only the outbound rules, because the packet is outbound. A bypass entry expands to
-        // rules for both directions.
-        let rules =
-            bypass_flow_to_deny_rules(flow).into_iter().filter(|rule| rule.name == flow.name);
-        let matches = rules.map(|rule| query.match_rule(&rule));
-        matches.max().unwrap_or(RuleMatch::No)
-    };
-    for member in members {
-        let name = member.metadata.name.as_deref().unwrap_or_default();
-        let outcome = |flow: &str, list: &str| {
-            format!("flow `{flow}` in `{list}` of `{name}` leaves it unencrypted")
-        };
-        for flow in &member.spec.bypass {
-            let outcome = outcome(&flow.name, "bypass");
-            match rule_match(flow) {
-                RuleMatch::Yes => return output + &outcome,
-                RuleMatch::Conditional(condition) => {
-                    output += &format_conditional_outcome(&condition, &outcome)
-                }
-                RuleMatch::No => {}
+    for (entry, rule_match) in list_bypasses(members, query, FlowDirection::Outbound, peer) {
+        let outcome = format!("{entry} leaves it unencrypted");
+        match rule_match {
+            RuleMatch::Conditional(condition) => {
+                output += &format_conditional_outcome(&condition, &outcome)
             }
-        }
-        for flow in &member.spec.bypass_pods {
-            const BYPASS_PODS_CONDITION_TEXT: &str =
-                "it goes to one of the pods that the flow names";
-            let condition = match rule_match(&to_wildcard_flow(flow)) {
-                RuleMatch::Yes => BYPASS_PODS_CONDITION_TEXT.to_owned(),
-                RuleMatch::Conditional(condition) => {
-                    format!("{condition}, and {BYPASS_PODS_CONDITION_TEXT}")
-                }
-                RuleMatch::No => continue,
-            };
-            output += &format_conditional_outcome(&condition, &outcome(&flow.name, "bypassPods"));
+            _ => return output + &outcome,
         }
     }
     for policy in policies {

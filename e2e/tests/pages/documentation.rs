@@ -80,6 +80,14 @@ fn anchors(text: &str) -> BTreeSet<String> {
         .collect()
 }
 
+/// Returns whether `target` exists, and has the heading `anchor` unless that is empty.
+fn link_resolves(target: &Path, anchor: &str) -> bool {
+    if anchor.is_empty() {
+        return target.exists();
+    }
+    fs::read_to_string(target).is_ok_and(|text| anchors(&text).contains(anchor))
+}
+
 #[test]
 #[ignore = "needs git"]
 fn all_relative_links_resolve() {
@@ -95,13 +103,8 @@ fn all_relative_links_resolve() {
             } else {
                 path.parent().expect("a parent directory").join(file)
             };
-            if !target.exists() {
+            if !link_resolves(&target, anchor) {
                 broken.push(format!("{}: {link}", relative_path(&path)));
-            } else if !anchor.is_empty() {
-                let target_text = fs::read_to_string(&target).expect("a page");
-                if !anchors(&target_text).contains(anchor) {
-                    broken.push(format!("{}: {link}: no such heading", relative_path(&path)));
-                }
             }
         }
     }
@@ -122,10 +125,7 @@ fn pages_that_messages_name_exist() {
     assert!(links.len() > 30, "{links:?}");
     let is_broken = |link: &&str| {
         let (file, anchor) = link.split_once('#').unwrap_or((link, ""));
-        match fs::read_to_string(repo_root().join("docs").join(file)) {
-            Ok(text) => !anchor.is_empty() && !anchors(&text).contains(anchor),
-            Err(_) => true,
-        }
+        !link_resolves(&repo_root().join("docs").join(file), anchor)
     };
     assert_eq!(links.into_iter().filter(is_broken).collect::<Vec<_>>(), [""; 0]);
 }

@@ -44,7 +44,7 @@ pub struct ClusterPair {
     #[arg(value_name = "OTHER")]
     pub second: String,
     /// Name of the group in the namespace of each operator
-    #[arg(long, value_name = "NAME", default_value = DEFAULT_GROUP_NAME, value_parser = object_reference::parse_group)]
+    #[arg(long, value_name = "NAME", default_value = DEFAULT_GROUP_NAME, value_parser = object_reference::parse_only_group)]
     pub group: String,
     /// Confirm that this cluster replaces the one that the other knows by the same site name
     #[arg(long, value_name = "CONTEXT")]

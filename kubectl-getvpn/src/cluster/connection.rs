@@ -14,7 +14,7 @@ use runtime::api_timeout::TimeoutLayer;
 use serde::de::DeserializeOwned;
 
 use super::arguments::ClusterArguments;
-use super::error::{ClusterError, is_forbidden};
+use super::error::{ClusterError, is_forbidden, is_not_found};
 
 pub const FIELD_MANAGER: &str = "kubectl-getvpn";
 
@@ -111,7 +111,7 @@ impl Connection {
     /// Lists a custom resource. There is none if its CRD is missing.
     pub async fn list_if_served<K: NamespacedResource>(&self) -> Result<Vec<K>, ClusterError> {
         match list_valid(self.api_for_listing(), &ListParams::default()).await {
-            Err(kube::Error::Api(status)) if status.code == 404 => Ok(Vec::new()),
+            Err(error) if is_not_found(&error) => Ok(Vec::new()),
             listed => {
                 listed.map_err(ClusterError::wrap_api_error(format!("list {}s", K::kind(&()))))
             }
@@ -194,7 +194,7 @@ impl Connection {
         operation: &str,
     ) -> Result<Option<K>, ClusterError> {
         match api.patch(name, &self.patch_params(), &Patch::Merge(patch)).await {
-            Err(kube::Error::Api(status)) if status.code == 404 => Ok(None),
+            Err(error) if is_not_found(&error) => Ok(None),
             result => result.map(Some).map_err(ClusterError::wrap_api_error(operation)),
         }
     }
@@ -208,7 +208,7 @@ impl Connection {
     ) -> Result<Option<K>, ClusterError> {
         match api.delete(name, &self.delete_params()).await {
             Ok(deleted) => Ok(deleted.left()),
-            Err(kube::Error::Api(status)) if status.code == 404 => Ok(None),
+            Err(error) if is_not_found(&error) => Ok(None),
             Err(error) => Err(ClusterError::wrap_api_error(operation)(error)),
         }
     }

@@ -93,6 +93,10 @@ pub(crate) fn is_forbidden(error: &kube::Error) -> bool {
     }
 }
 
+pub(crate) fn is_not_found(error: &kube::Error) -> bool {
+    matches!(error, kube::Error::Api(status) if status.code == 404)
+}
+
 impl ClusterError {
     /// Returns the process exit code: 2 for usage or environment errors, otherwise 1.
     pub fn exit_code(&self) -> u8 {

@@ -30,12 +30,17 @@ pub async fn list_hosts(connection: &Connection) -> Result<Vec<GroupMember>, Clu
     }
 }
 
-/// Finds a host in the connection's namespace, or else in the only namespace that has this name.
+/// Finds a host in `namespace`. Without one, looks in the connection's namespace, and then takes
+/// the only host that has this name.
 pub async fn find_host(
     connection: &Connection,
+    namespace: Option<&str>,
     name: &str,
 ) -> Result<Option<GroupMember>, ClusterError> {
-    let named = list_hosts(connection).await?.into_iter().filter(|it| it.name_any() == name);
+    let named = list_hosts(connection).await?.into_iter().filter(|host| {
+        host.name_any() == name
+            && (namespace.is_none() || host.metadata.namespace.as_deref() == namespace)
+    });
     let (mut here, mut elsewhere): (Vec<_>, Vec<_>) =
         named.partition(|it| it.metadata.namespace.as_ref() == Some(&connection.namespace));
     if here.is_empty() && elsewhere.len() > 1 {

@@ -18,7 +18,7 @@ use rustls::ClientConfig;
 use rustls::pki_types::ServerName;
 
 use super::connection::Connection;
-use super::error::{ClusterError, is_forbidden};
+use super::error::{ClusterError, is_forbidden, is_not_found};
 use super::member;
 use super::port_forward::{PortForward, forward_port};
 
@@ -190,7 +190,7 @@ async fn load_tls_config(
             Err(_) => operation.push_str(&format!(" or the read-only certificate in {reader}")),
         }
     }
-    if matches!(&found, Err(kube::Error::Api(status)) if status.code == 404) {
+    if found.as_ref().is_err_and(is_not_found) {
         let message = format!(
             "the operator has not created the Secret {secret_name} yet; a new group takes a minute to start"
         );

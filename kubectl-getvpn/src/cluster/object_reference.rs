@@ -52,7 +52,7 @@ pub fn normalize(text: &str) -> String {
         };
     }
     let identity = text.strip_prefix("FQDN:").unwrap_or(text);
-    match identity.strip_suffix(".member.getvpn").and_then(|rest| rest.rsplit_once('.')) {
+    match identity.strip_suffix(crds::pod::IDENTITY_SUFFIX).and_then(|rest| rest.rsplit_once('.')) {
         Some((name, namespace)) => format!("{namespace}/{name}"),
         None => text.to_owned(),
     }
@@ -95,9 +95,14 @@ fn parse_name<K: Resource<DynamicType = ()>>(text: &str, short: &str) -> Result<
     })
 }
 
+/// Parses a reference to a group. See [`take_namespace`].
+pub fn parse_only_group(text: &str) -> Result<String, String> {
+    parse_name::<GetVpnGroup>(text, "gvg")
+}
+
 /// Parses a reference to a group, or to one of its GroupMembers. See [`take_namespace`].
 pub fn parse_group(text: &str) -> Result<String, String> {
-    parse_name::<GetVpnGroup>(text, "gvg").or_else(|error| parse_group_member(text).or(Err(error)))
+    parse_only_group(text).or_else(|error| parse_group_member(text).or(Err(error)))
 }
 
 /// Parses a reference to a GroupMember. See [`take_namespace`].
@@ -231,10 +236,8 @@ pub async fn resolve_target(connection: &Connection, text: &str) -> Result<Targe
         None => (None, rest),
     };
     let find_host = async || {
-        let found = hosts::find_host(&connection, name).await?;
-        let is_meant =
-            |host: &GroupMember| namespace.is_none() || host.namespace().as_deref() == namespace;
-        Ok::<_, ClusterError>(found.filter(is_meant).map(|host| Target::Host(host.into())))
+        let found = hosts::find_host(&connection, namespace, name).await?;
+        Ok::<_, ClusterError>(found.map(|host| Target::Host(host.into())))
     };
     if kind == Some(HOST_KIND) {
         return find_host().await?.ok_or_else(|| {

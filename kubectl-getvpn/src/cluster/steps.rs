@@ -1,16 +1,15 @@
 //! Names the steps of a migration for people.
 
-use crds::v1alpha1::{MigrationStatus, MigrationStep};
+use crds::v1alpha1::MigrationStep;
 
-pub fn describe(step: MigrationStep) -> &'static str {
-    match step {
-        MigrationStep::InboundOnly => "step 1 of 3: accepting encrypted",
-        MigrationStep::InboundOptional => "step 2 of 3: sending encrypted",
-        _ => "step 3 of 3: refusing plaintext",
+/// `is_removal` says that the steps are taken in reverse.
+pub fn describe(step: MigrationStep, is_removal: bool) -> &'static str {
+    match (step, is_removal) {
+        (MigrationStep::InboundOnly, false) => "step 1 of 3: accepting encrypted",
+        (MigrationStep::InboundOptional, false) => "step 2 of 3: sending encrypted",
+        (_, false) => "step 3 of 3: refusing plaintext",
+        (MigrationStep::InboundOnly, true) => "step 2 of 2: sending plaintext",
+        (MigrationStep::InboundOptional, true) => "step 1 of 2: accepting plaintext",
+        (_, true) => "about to accept plaintext",
     }
-}
-
-/// Describes the step of a running migration, and what it waits for.
-pub fn describe_progress(status: &MigrationStatus) -> String {
-    format!("{}; {}", describe(status.step), operator_core::migration::describe_wait(status))
 }

@@ -40,7 +40,7 @@ use self::list::ListKind;
 use super::{CommandError, admin, build_runtime};
 use crate::cli::{ClusterArguments, ClusterCommand, MemberCommand, OutputFormat, PacketArgs};
 use crate::cluster::connection::Connection;
-use crate::cluster::error::ClusterError;
+use crate::cluster::error::{ClusterError, is_not_found};
 use crate::cluster::key_servers::KeyServerClients;
 use crate::cluster::table::render_structured;
 use crate::cluster::{certificate, gateway_config, object_reference, resources};
@@ -84,10 +84,7 @@ pub(crate) fn run(
             session.require_namespace().await?;
         }
         let elsewhere = match command.group_name() {
-            Some(name) => {
-                session.replace_member_name(name).await;
-                session.follow_group_ref(name).await
-            }
+            Some(name) => session.follow_group_ref(name).await,
             None => None,
         };
         elsewhere.as_ref().unwrap_or(session).run(command).await
@@ -127,10 +124,6 @@ fn with_session(
             result => result,
         }
     })
-}
-
-fn is_not_found(error: &kube::Error) -> bool {
-    matches!(error, kube::Error::Api(status) if status.code == 404)
 }
 
 async fn lacks_resource_definitions(connection: &Connection) -> bool {

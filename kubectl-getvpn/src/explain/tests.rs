@@ -140,7 +140,7 @@ fn pod_to_pod_explanation_uses_groups_of_both_endpoints() {
         let mut member = resources.members[0].clone();
         member.spec.group_ref.namespace = Some(namespace.to_owned());
         let groups = vec![(member, resources.build_policy("wan").expect("a policy"))];
-        PacketEndpoint { name: name.to_owned(), groups, is_unknown: false }
+        PacketEndpoint { name: name.to_owned(), groups, is_unknown: false, pod: None }
     };
     let query = PacketQuery {
         source: [10, 1, 1, 2].into(),
@@ -148,8 +148,12 @@ fn pod_to_pod_explanation_uses_groups_of_both_endpoints() {
         protocol: Some(17),
         ports: None,
     };
-    let outsider =
-        PacketEndpoint { name: "ingress".to_owned(), groups: Vec::new(), is_unknown: false };
+    let outsider = PacketEndpoint {
+        name: "ingress".to_owned(),
+        groups: Vec::new(),
+        is_unknown: false,
+        pod: None,
+    };
     let [web, db, other] = [("web", "a"), ("db", "a"), ("other", "b")]
         .map(|(name, namespace)| end(name, namespace, "Permit, between: Members"));
     assert_eq!(explain_packet_between(&web, &db, &query), "rule `all` of `wan` encrypts it");
@@ -173,4 +177,46 @@ fn pod_to_pod_explanation_uses_groups_of_both_endpoints() {
         let text = explain_packet_between(sender, receiver, &query);
         assert!(text.contains("Group a/wan of web requires encryption"), "{text}");
     }
+}
+
+#[test]
+fn bypass_pods_tell_an_allowed_outsider_from_a_refused_one() {
+    let spec = "  podSelector: {}\n  outsiders: Deny\n  bypassPods:\n  - { name: ingress, podSelector: { matchLabels: { app: ingress } }, protocol: TCP, sourcePorts: [\"8080\"] }\n";
+    let networks = "Permit, source: 10.0.0.0/8, destination: 10.0.0.0/8";
+    let file = tempfile::NamedTempFile::new().expect("a file");
+    std::fs::write(&file, manifests("", spec).replace(networks, "Permit, between: Members"))
+        .expect("written");
+    let resources = ValidatedManifests::load(&[file.path().to_owned()]).expect("valid");
+    let mut member = resources.members[0].clone();
+    member.metadata.namespace = Some("shop".to_owned());
+    let groups = vec![(member, resources.build_policy("wan").expect("a policy"))];
+    let web = PacketEndpoint { name: "web".to_owned(), groups, is_unknown: false, pod: None };
+    let explain = |pod: Option<(&str, &str)>, port| {
+        let pod = pod.map(|(namespace, app)| PodLabels {
+            namespace: namespace.to_owned(),
+            namespace_labels: [].into(),
+            labels: [("app".to_owned(), app.to_owned())].into(),
+        });
+        let client = PacketEndpoint { groups: Vec::new(), pod, ..web.clone() };
+        let query = PacketQuery {
+            source: [10, 1, 1, 2].into(),
+            destination: [10, 1, 2, 2].into(),
+            protocol: Some(6),
+            ports: Some((50_000, port)),
+        };
+        let text = explain_packet_between(&client, &web, &query);
+        text.split_once("`outsiders: Deny`: ").expect(&text).1.to_owned()
+    };
+    let allowed = "flow `ingress` in `bypassPods` of `edge` allows the connection";
+    let refused = "it refuses the connection, unless a preset covers it";
+    assert_eq!(explain(Some(("shop", "ingress")), 8080), allowed);
+    assert_eq!(explain(Some(("shop", "ingress")), 9090), refused);
+    assert_eq!(explain(Some(("shop", "scanner")), 8080), refused);
+    assert_eq!(explain(Some(("other", "ingress")), 8080), refused);
+    assert_eq!(
+        explain(None, 8080),
+        format!(
+            "{allowed} if it comes from one of the pods that the flow names; otherwise {refused}"
+        )
+    );
 }

@@ -213,9 +213,33 @@ fn a_group_member_stands_for_its_group() {
             _ => not_found(),
         }
     });
-    for named in ["shop/protected", "groupmember/protected"] {
-        let (_, _, stderr) = run(&server, &["migration", named]);
-        assert!(stderr.contains("using group other/lan"), "{named}: {stderr}");
+    for command in ["migration", "logs"] {
+        for named in ["shop/protected", "groupmember/protected"] {
+            let (_, _, stderr) = run(&server, &[command, named]);
+            assert!(stderr.contains("using group other/lan"), "{command} {named}: {stderr}");
+        }
+    }
+}
+
+#[test]
+fn a_host_with_a_namespace_is_not_looked_for_elsewhere() {
+    let server = ApiServer::start(|line| {
+        if !line.contains("/groupmembers?") {
+            return not_found();
+        }
+        let host = json!({
+            "addresses": ["192.0.2.40"], "podNetworks": ["10.244.0.0/16"],
+            "token": {"sha256": "ab".repeat(32), "expiryTime": "2100-01-01T00:00:00Z"},
+        });
+        list(&[json!({
+            "apiVersion": "getvpn.dev/v1alpha1", "kind": "GroupMember",
+            "metadata": {"name": "db", "namespace": "other"},
+            "spec": {"groupRef": {"name": "lan"}, "host": host},
+        })])
+    });
+    for (named, is_found) in [("db", true), ("other/db", true), ("shop/db", false)] {
+        let (_, _, stderr) = run(&server, &["member", "remove", named]);
+        assert_eq!(!stderr.contains("there is no host"), is_found, "{named}: {stderr}");
     }
 }
 

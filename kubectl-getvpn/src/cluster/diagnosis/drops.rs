@@ -49,7 +49,7 @@ pub(super) fn check(
             list_drops(later).any(|(other, new)| other.label == label && new > count)
         });
         let flows = || latest.recent_drops.iter().filter(|flow| flow.reason == label);
-        let mut peers = join_truncated(flows().map(DroppedFlow::describe_peer));
+        let mut peers = join_truncated(flows().map(describe_peer));
         let mut message =
             format!("the firewall dropped {count} unencrypted packets of protected flows");
         if !label.starts_with(PLAINTEXT_COUNTER_PREFIX) {
@@ -81,6 +81,15 @@ pub(super) fn check(
             (Level::Transient, false) => {}
             _ => _ = recorder.add(Severity::Note, label, &message, kind.remedy),
         }
+    }
+}
+
+/// Quotes the address, so that `diagnose` replaces it with the name of its pod.
+fn describe_peer(flow: &DroppedFlow) -> String {
+    let text = flow.describe_peer();
+    match flow.peer {
+        Some(peer) => text.replacen(&peer.to_string(), &format!("`{peer}`"), 1),
+        None => text,
     }
 }
 

@@ -10,6 +10,7 @@ use operator_core::health::Recorder;
 use operator_core::member_status::REASON_NO_SIDECAR;
 use operator_core::objects::labels;
 use operator_core::objects::list_utils::counted;
+use operator_core::resources::deletion::admits_pods;
 use operator_core::resources::group_member::pods::{is_orphaned, uninjected_pod_names};
 use operator_core::resources::pod_selection::{SelectorIndex, injected_member_names};
 
@@ -34,7 +35,7 @@ pub(super) fn check(snapshot: &NamespaceSnapshot, findings: &mut Vec<Problem>) {
         .other_pods
         .iter()
         .filter(|pod| labels::annotation(pod, labels::INJECTED_ANNOTATION).is_none());
-    for member in &members {
+    for member in members.iter().filter(|member| admits_pods(member)) {
         let name = member.name_any();
         let mut conditions = member.status.iter().flat_map(|status| &status.conditions);
         if conditions.any(|condition| condition.reason == REASON_NO_SIDECAR) {
@@ -185,5 +186,20 @@ mod tests {
         );
         assert_eq!(check_with("", &json!({"getvpn.dev/inject": "disabled"})), [], "opted out");
         assert_eq!(check_with("", &json!({"app": "fax"})), [], "not selected");
+    }
+
+    #[test]
+    fn an_interrupted_removal_is_to_be_repeated() {
+        let mut left = json!(member("web", ""));
+        left["status"]["leaving"] = json!("Left");
+        left["status"]["conditions"][0]["type"] = json!("Leaving");
+        left["status"]["conditions"][0]["reason"] = json!("Left");
+        let findings = diagnose(&NamespaceSnapshot {
+            resources: vec![resource(left)],
+            other_pods: vec![parse(metadata("web-0", "web", &json!({})))],
+            ..NamespaceSnapshot::default()
+        });
+        let [finding] = &findings[..] else { panic!("{findings:?}") };
+        assert!(finding.remedy.contains("run it again"), "{finding:?}");
     }
 }

@@ -5,8 +5,8 @@ use std::net::IpAddr;
 use std::process::ExitCode;
 
 use crds::v1alpha1::{GetVpnGroup, GroupMember};
-use k8s_openapi::api::core::v1::{Pod, Service};
-use kube::ResourceExt;
+use k8s_openapi::api::core::v1::{Namespace, Pod, Service};
+use kube::{Api, ResourceExt};
 use operator_core::pods::services::sites::SITES_ANNOTATION;
 use operator_core::pods::services::{PodLocation, build_pod_dnat_table, cluster_ips_of_service};
 use operator_core::resources::group_member::pods::{group_members_for_pod, pod_ip_addresses};
@@ -24,7 +24,7 @@ use crate::cluster::table::render_structured;
 use crate::cluster::{hosts, object_reference, protected_flows, resources};
 use crate::command::CommandError;
 use crate::explain::{
-    PacketEndpoint, PacketQuery, explain_packet_between, explain_packet_over_link,
+    PacketEndpoint, PacketQuery, PodLabels, explain_packet_between, explain_packet_over_link,
 };
 
 /// Default source port for a connection to a Service: the start of Linux's ephemeral port range.
@@ -258,5 +258,17 @@ async fn load_packet_endpoint(
                 .await?;
         groups.push((member, policy));
     }
-    Ok(PacketEndpoint { name, groups, is_unknown })
+    let pod = match pod {
+        Some(pod) => read_labels(connection, pod).await,
+        None => None,
+    };
+    Ok(PacketEndpoint { name, groups, is_unknown, pod })
+}
+
+/// Returns `None` if the Namespace cannot be read. The explanation then states a condition.
+async fn read_labels(connection: &Connection, pod: &Pod) -> Option<PodLabels> {
+    let namespace = pod.namespace()?;
+    let namespaces = Api::<Namespace>::all(connection.client.clone());
+    let namespace_labels = namespaces.get_metadata(&namespace).await.ok()?.labels().clone();
+    Some(PodLabels { namespace, namespace_labels, labels: pod.labels().clone() })
 }

@@ -181,12 +181,16 @@ impl ClusterSession {
 
     pub(super) async fn remove_host(
         &self,
-        name: &str,
+        reference: &str,
         now: bool,
         timeout: Duration,
     ) -> Result<ExitCode, CommandError> {
-        let member = find_host(&self.connection, name).await?.ok_or_else(|| {
-            CommandError::usage_error(format!("there is no host `{name}` that `member add` added; `kubectl get groupmembers -A` lists all GroupMembers"))
+        let (namespace, name) = match reference.split_once('/') {
+            Some((namespace, name)) => (Some(namespace), name),
+            None => (None, reference),
+        };
+        let member = find_host(&self.connection, namespace, name).await?.ok_or_else(|| {
+            CommandError::usage_error(format!("there is no host `{reference}` that `member add` added; `kubectl get groupmembers -A` lists all GroupMembers"))
         })?;
         let connection = self.connection.with_namespace(&member.namespace().unwrap_or_default());
         let api = connection.namespaced_api::<GroupMember>();

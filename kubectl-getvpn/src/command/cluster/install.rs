@@ -20,7 +20,7 @@ use crate::cli::InstallArgs;
 use crate::cluster::arguments::ClusterArguments;
 use crate::cluster::connection::Connection;
 use crate::cluster::diagnosis_context::fetch_latest_event_message;
-use crate::cluster::error::{ClusterError, is_forbidden};
+use crate::cluster::error::{ClusterError, is_forbidden, is_not_found};
 use crate::cluster::helm::{DEFAULT_RELEASE, Helm, RELEASE_ANNOTATION};
 use crate::cluster::installation::{Installation, OPERATOR_NAME};
 use crate::cluster::permissions::{Permissions, Scope};
@@ -130,7 +130,7 @@ async fn find_release(system: &Connection) -> Result<String, CommandError> {
 async fn list_group_namespaces(system: &Connection) -> Result<Vec<String>, ClusterError> {
     let groups = Api::<GetVpnGroup>::all(system.client.clone());
     let groups = match groups.list_metadata(&ListParams::default()).await {
-        Err(kube::Error::Api(status)) if status.code == 404 => Vec::new(),
+        Err(error) if is_not_found(&error) => Vec::new(),
         listed => listed.map_err(ClusterError::wrap_api_error("list GetVpnGroups"))?.items,
     };
     let namespaces = groups.iter().filter_map(ResourceExt::namespace);

@@ -214,6 +214,6 @@ fn describe_ends(links: &[&LinkStatus]) -> String {
     };
     let step = links.iter().map(|link| link.progress.step).min().flatten();
     let blockers = links.iter().filter(is_blocked).map(describe);
-    let step = step.map_or("preparing", crate::cluster::steps::describe);
+    let step = step.map_or("preparing", |step| crate::cluster::steps::describe(step, is_removed));
     join([step.to_owned()].into_iter().chain(blockers), "; ")
 }

@@ -71,7 +71,7 @@ impl ClusterSession {
         let session = Self { connection, output: self.output };
         // `keyservers` lists the pods of a group in another namespace without that namespace.
         let elsewhere = match name.rsplit_once("-ks-") {
-            Some((group, _ordinal)) => session.follow_group_ref(group).await,
+            Some((group, _ordinal)) => session.follow_group_ref(&mut group.to_owned()).await,
             None => None,
         };
         elsewhere.unwrap_or(session).show_logs_of(name, args).await
@@ -96,7 +96,9 @@ impl ClusterSession {
             return Ok(Some(pod));
         }
         let local_group = connection.namespaced_api::<GetVpnGroup>().get_opt(name).await;
-        if matches!(local_group, Ok(Some(_))) || self.find_group_ref(name).await.is_some() {
+        if matches!(local_group, Ok(Some(_)))
+            || self.find_group_ref(name).await.is_some_and(|(_, group)| group == name)
+        {
             return Ok(None);
         }
         match object_reference::resolve_pod(connection, name).await {
@@ -124,11 +126,11 @@ impl ClusterSession {
                 (vec![pod.name_any()], container)
             }
             None => {
-                let name = name.rsplit_once('/').map_or(name, |(_kind, name)| name);
-                let elsewhere = self.follow_group_ref(name).await;
+                let mut name = name.rsplit_once('/').map_or(name, |(_kind, name)| name).to_owned();
+                let elsewhere = self.follow_group_ref(&mut name).await;
                 let connection = &elsewhere.as_ref().unwrap_or(self).connection;
                 pods = connection.namespaced_api();
-                let group = resources::get_group(connection, name).await?;
+                let group = resources::get_group(connection, &name).await?;
                 require_managed_key_servers(&group)?;
                 let host = key_server_owner_group_name(&group);
                 let listed = list_pods(&pods, &host).await?;

@@ -2,7 +2,7 @@
 
 use crds::v1alpha1::{GetVpnGroup, GroupMember};
 use k8s_openapi::api::core::v1::Namespace;
-use kube::Api;
+use kube::{Api, ResourceExt};
 use operator_core::objects::list_utils::sorted_unique;
 use operator_core::resources::group_sharing::{GroupKey, is_cross_namespace};
 
@@ -36,40 +36,37 @@ impl ClusterSession {
         Self { connection: self.connection.with_namespace(namespace), output: self.output }
     }
 
-    /// Returns a session for the namespace of the group `name`, if this namespace has no such group
-    /// but members of one.
-    pub(super) async fn follow_group_ref(&self, name: &str) -> Option<Self> {
+    /// Unless this namespace has a group `name`, replaces `name` with that of the group which it
+    /// refers to. Returns a session for that group's namespace if it is another one.
+    pub(super) async fn follow_group_ref(&self, name: &mut String) -> Option<Self> {
         let local = self.connection.namespaced_api::<GetVpnGroup>().get_opt(name).await;
         if !matches!(local, Ok(None)) {
             return None;
         }
-        let namespace = self.find_group_ref(name).await?;
+        let (namespace, group) = self.find_group_ref(name).await?;
+        *name = group;
+        if namespace == self.connection.namespace {
+            return None;
+        }
         runtime::print_error!("note: using group {namespace}/{name}");
         Some(self.in_namespace(&namespace))
     }
 
-    /// Replaces the name of a GroupMember with that of its group, unless a group has that name too.
-    pub(super) async fn replace_member_name(&self, name: &mut String) {
-        let local = self.connection.namespaced_api::<GetVpnGroup>().get_opt(name).await;
-        if matches!(local, Ok(None))
-            && let Ok(member) = self.connection.namespaced_api::<GroupMember>().get(name).await
-            && self.find_group_ref(name).await.is_none()
-        {
-            *name = member.spec.group_ref.name;
-        }
-    }
-
-    /// Returns the other namespace whose group `name` has members in this one.
-    pub(super) async fn find_group_ref(&self, name: &str) -> Option<String> {
+    /// Returns the namespace and name of the group `name` that has members in this namespace, or
+    /// else of the group that the GroupMember `name` joins.
+    pub(super) async fn find_group_ref(&self, name: &str) -> Option<(String, String)> {
         let members: Vec<GroupMember> =
             self.connection.list(None, "list GroupMembers").await.ok()?;
-        let groups = members.iter().map(GroupKey::from_member).filter(|it| it.name == name);
-        match sorted_unique(groups).as_slice() {
-            [group] if group.namespace != self.connection.namespace => {
-                Some(group.namespace.to_owned())
-            }
-            _ => None,
-        }
+        let groups = members.iter().map(GroupKey::from_member).filter(|group| group.name == name);
+        let is_named = |member: &&GroupMember| {
+            member.name_any() == name
+                && member.metadata.namespace.as_ref() == Some(&self.connection.namespace)
+        };
+        let group = match sorted_unique(groups)[..] {
+            [group] => group,
+            _ => GroupKey::from_member(members.iter().find(is_named)?),
+        };
+        Some((group.namespace.to_owned(), group.name.to_owned()))
     }
 
     /// Selects the named group, or else the only one. Returns a session for its namespace, and its

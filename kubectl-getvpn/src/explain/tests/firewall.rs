@@ -15,6 +15,7 @@ use gm_firewall::layout::Mark;
 use gm_firewall::nft::fields::SYN;
 use gm_firewall::trace::{Fate, Origin, Tracer, packets};
 use gm_firewall::{Firewall, Reason, Rules, Ruleset};
+use operator_core::member_status::policy_coverage::bypass_flow_to_deny_rules;
 use serde_json::{Value, json};
 
 use crate::explain::*;

@@ -1,7 +1,7 @@
 //! Says which conditions are problems, how urgent they are, and what helps.
 
 use crds::enrolment::RELEASED_REASON;
-use crds::v1alpha1::{Problem, Severity};
+use crds::v1alpha1::{LeavingPhase, Problem, Severity};
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::Condition;
 
 use super::{CONDITION_DEGRADED, Recorder};
@@ -32,6 +32,7 @@ use crate::objects::conditions::{
     CONDITION_SECURITY_REDUCED,
 };
 use crate::resources::association::CONDITION_ACCEPTED;
+use crate::resources::deletion::leaving_reason;
 use crate::resources::group_member::selector::REASON_SELECTOR_MATCHES_NO_POD;
 use crate::resources::opt_out::{CONDITION_PLAINTEXT_SENT, REASON_NAMESPACE_NOT_ENCRYPTING};
 use crate::resources::pod_selection::CONDITION_GATEWAY;
@@ -128,6 +129,14 @@ const REMEDIES_BY_CONDITION_REASON: &[(&str, &str)] = &[
     (REASON_REHEARSING, "wait; see docs/guide/exceptions.md#forbid-plaintext"),
     (REASON_NOT_IN_KERNEL, "see docs/reference/platforms.md#kernel-features"),
     (REASON_HELD_BACK, "fix the cause in the message; the migration then continues by itself"),
+    (
+        leaving_reason(LeavingPhase::RemovingMembers),
+        "wait, and restart pods with sidecars; if `unprotect` or `uninstall` was interrupted, run it again",
+    ),
+    (
+        leaving_reason(LeavingPhase::Left),
+        "if `unprotect` or `uninstall` was interrupted, run it again; otherwise delete the GroupMember, or remove its annotation `getvpn.dev/unprotect` to encrypt again",
+    ),
     (REASON_NOT_ENFORCED, "see docs/guide/policies.md"),
     (REASON_NAMESPACE_NOT_ENCRYPTING, "see docs/how-to/several-namespaces.md"),
     (

@@ -30,7 +30,7 @@ pub const CONDITION_LEAVING: &str = "Leaving";
 pub const CONDITION_DELETION_WAITING: &str = "DeletionWaiting";
 
 /// Returns the reason of [`CONDITION_LEAVING`].
-pub(crate) fn leaving_reason(phase: LeavingPhase) -> &'static str {
+pub(crate) const fn leaving_reason(phase: LeavingPhase) -> &'static str {
     match phase {
         LeavingPhase::Waiting => "Waiting",
         LeavingPhase::StoppingEncryption => "StoppingEncryption",

@@ -97,7 +97,7 @@ fn a_flow_that_failed_just_now_is_a_problem_and_names_its_peer() {
             ..snapshot()
         });
         assert_eq!(findings[0].severity, severity);
-        assert!(findings[0].message.contains("most recently to 10.96.0.7 TCP 80"));
+        assert!(findings[0].message.contains("most recently to `10.96.0.7` TCP 80"));
     }
 }
 

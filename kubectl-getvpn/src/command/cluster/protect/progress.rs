@@ -124,6 +124,7 @@ pub(super) async fn wait_for_migrations(
     deadline: Instant,
 ) -> Result<bool, CommandError> {
     let mut pending: BTreeMap<_, _> = namespaces.iter().map(|name| (name, None)).collect();
+    let describe_step = |step| steps::describe(step, goal == Goal::Plaintext);
     let mut has_succeeded = true;
     let mut next_reminder = clock::now() + PROGRESS_MESSAGE_INTERVAL;
     while !pending.is_empty() {
@@ -153,7 +154,7 @@ pub(super) async fn wait_for_migrations(
             if let Some(running) = migration.filter(|migration| migration.failure.is_none())
                 && !has_reason(REASON_RELEASED)
             {
-                state = steps::describe_progress(running);
+                state = format!("{}; {}", describe_step(running.step), describe_wait(running));
             }
             let problems = status.health.iter().flat_map(|health| &health.problems);
             for problem in problems.filter(|problem| problem.severity == Severity::Error) {
@@ -189,7 +190,7 @@ pub(super) async fn wait_for_migrations(
                 has_succeeded = false;
                 continue;
             } else if step != printed {
-                try_println!("{subject}: {}", step.map_or("a new step", steps::describe));
+                try_println!("{subject}: {}", step.map_or("a new step", describe_step));
             } else if now >= next_reminder {
                 try_println!("{subject}: {}", replace_ips_with_pod_names(connection, &state).await);
             }

@@ -29,7 +29,7 @@ use operator_core::resources::group_member::pods::{is_finished_or_terminating, r
 use serde_json::Value;
 
 use crate::cluster::connection::{Connection, FIELD_MANAGER, list_valid};
-use crate::cluster::error::ClusterError;
+use crate::cluster::error::{ClusterError, is_not_found};
 use crate::cluster::helm::{RELEASE_ANNOTATION, RELEASE_NAMESPACE_ANNOTATION};
 use crate::cluster::installation::{Installation, OPERATOR_NAME};
 use crate::cluster::permissions::Scope;
@@ -342,7 +342,7 @@ fn ignore_missing_kind<T>(
     plural: &str,
 ) -> Result<Vec<T>, ClusterError> {
     match listed {
-        Err(kube::Error::Api(status)) if status.code == 404 => Ok(Vec::new()),
+        Err(error) if is_not_found(&error) => Ok(Vec::new()),
         listed => listed.map_err(ClusterError::wrap_api_error(format!("list {plural}"))),
     }
 }

@@ -16,9 +16,6 @@ use super::inventory::Inventory;
 use crate::cluster::error::ClusterError;
 use crate::cluster::key_servers::KeyServerClients;
 
-/// It is in every identity that the operator certifies.
-const MEMBER_DOMAIN: &str = ".member.getvpn";
-
 pub(super) async fn list(found: &Inventory) -> Result<Vec<String>, ClusterError> {
     let mut obstacles = Vec::new();
     for namespace in found.list_other_operators() {
@@ -128,7 +125,7 @@ async fn describe_other_members(
         Ok(rows) => rows,
     };
     let identities = rows.into_iter().map(|row| row.identity);
-    let others = identities.filter(|identity| !identity.contains(MEMBER_DOMAIN));
+    let others = identities.filter(|identity| !identity.contains(crds::pod::IDENTITY_SUFFIX));
     Ok(join_truncated(others.map(|identity| to_single_line(&identity).to_string())).map(|others| {
         format!(
             "group {key} has the members {others}: turn encryption off on each, and run `kubectl getvpn evict {name} MEMBER -n {namespace}`"

@@ -16,7 +16,7 @@ use runtime::clock;
 use serde_json::json;
 
 use crate::cluster::connection::Connection;
-use crate::cluster::error::ClusterError;
+use crate::cluster::error::{ClusterError, is_not_found};
 use crate::command::CommandError;
 use crate::command::cluster::protect::nodes::{UnreadyNodes, format_pods_by_node};
 use crate::command::cluster::protect::progress::wait_until_or_advise;
@@ -132,7 +132,7 @@ async fn open_readiness_gate(namespaced: &Connection, pod: &Pod) -> Result<(), C
     let pods = namespaced.namespaced_api::<Pod>();
     let name = pod.name_any();
     match pods.patch_status(&name, &namespaced.patch_params(), &patch).await {
-        Err(kube::Error::Api(status)) if status.code == 404 => Ok(()),
+        Err(error) if is_not_found(&error) => Ok(()),
         patched => patched
             .map(drop)
             .map_err(ClusterError::wrap_api_error(format!("set the readiness gate of pod {name}"))),
