@@ -33,6 +33,7 @@ fn hostile_specs(victim: &str) -> Vec<Value> {
         json!({ "onDeletion": "Unprotect" }),
         json!({ "podSelector": null, "host": { "addresses": ["192.0.2.7/32"] } }),
         json!({ "outsiders": "Deny", "activeOutsiders": "Cut" }),
+        json!({ "outgoingPlaintext": "Deny", "activePlaintext": "Cut" }),
         json!({ "natTraversal": "Disabled" }),
         json!({ "networkPolicies": "Ignore" }),
         json!({ "placement": "Sidecar" }),
