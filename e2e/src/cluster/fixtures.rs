@@ -146,9 +146,13 @@ impl<'a> Namespace<'a> {
         for pod in pods.iter().flat_map(|text| text.lines()) {
             self.print_kubectl_output(&["logs", "--all-containers", "--prefix", "--tail=15", pod]);
         }
-        let logs = ["-n", super::OPERATOR_NAMESPACE, "logs", "deploy/getvpn-operator"];
-        if let Ok(text) = self.cluster.kubectl(&logs) {
-            eprintln!("--- the operator\n{}", last_lines(&text, DIAGNOSTIC_LINES));
+        for component in ["operator", "node-agent"] {
+            let selector = format!("--selector=app.kubernetes.io/component={component}");
+            let logs =
+                ["-n", super::OPERATOR_NAMESPACE, "logs", "--prefix", "--tail=20", &selector];
+            if let Ok(text) = self.cluster.kubectl(&logs) {
+                eprintln!("--- {component}\n{text}");
+            }
         }
     }
 

@@ -370,7 +370,7 @@ fn upgrade_and_roll_back(shell: &UpgradeShell<'_>, old: &str, has_agents: bool) 
     assert!(read_keys() == keys || old < "0.3", "a member has lost its key");
 
     let upgraded = second.measure_during(|| {
-        shell.run_guide_block(chart);
+        upgrade_operator_first(cluster, new, || shell.run_guide_block(chart));
         assert_eq!(&installed_tag(cluster), new);
     });
     assert_no_loss("second upgrade", upgraded);
@@ -380,6 +380,37 @@ fn upgrade_and_roll_back(shell: &UpgradeShell<'_>, old: &str, has_agents: bool) 
         wait_for_key_server_image(namespace, &format!("keyserver:{new}"));
         pair_keys_wait_for_old_sidecars(namespace, &pair);
     }
+}
+
+/// Runs `upgrade`, and holds the new node agents back until only operators of version `new` run.
+/// Helm replaces both at once, so either can be first.
+fn upgrade_operator_first(cluster: &Cluster, new: &str, upgrade: impl FnOnce()) {
+    let agents = json!({ "operator": "In", "scopeName": "PriorityClass", "values": ["system-node-critical"] });
+    let quota = json!({
+        "apiVersion": "v1", "kind": "ResourceQuota",
+        "metadata": { "name": "hold", "namespace": OPERATOR_NAMESPACE },
+        "spec": { "hard": { "pods": "0" }, "scopeSelector": { "matchExpressions": [agents] } },
+    });
+    cluster.kubectl_with_input(&["create", "-f", "-"], &quota.to_string()).expect("created");
+    std::thread::scope(|scope| {
+        scope.spawn(|| {
+            Cluster::wait_for("the new operator", TIMEOUT, || {
+                let selector = "app.kubernetes.io/component=operator";
+                let pods = cluster.items(&["-n", OPERATOR_NAMESPACE, "pods", "-l", selector])?;
+                let is_new = |pod: &Value| {
+                    pod["spec"]["containers"][0]["image"]
+                        .as_str()
+                        .is_some_and(|image| image.ends_with(new))
+                };
+                Ok((!pods.is_empty() && pods.iter().all(is_new)).then_some(()))
+            })
+            .expect("replaced");
+            cluster
+                .kubectl(&["-n", OPERATOR_NAMESPACE, "delete", "resourcequota/hold"])
+                .expect("deleted");
+        });
+        upgrade();
+    });
 }
 
 /// Returns the hashes of the private keys of a pod on the second node.

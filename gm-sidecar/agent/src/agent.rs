@@ -5,7 +5,7 @@ use std::os::unix::fs::PermissionsExt;
 use std::os::unix::net::{UnixListener, UnixStream};
 use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::path::{Path, PathBuf};
-use std::sync::atomic::Ordering;
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex, OnceLock};
 use std::time::{Duration, Instant};
 use std::{fs, thread};
@@ -73,6 +73,7 @@ pub struct NodeAgentArguments {
 struct Agent {
     members: Members,
     worker: WorkerSupervisor,
+    serves_feeds: AtomicBool,
     installer: CniInstaller,
     /// Readiness state. The lock also serializes installation and removal of the CNI plugin.
     readiness: Mutex<Readiness>,
@@ -132,6 +133,7 @@ impl Agent {
         Arc::new(Self {
             members: Members::default(),
             worker: WorkerSupervisor::default(),
+            serves_feeds: AtomicBool::new(false),
             installer,
             readiness: Mutex::new(Readiness::new()),
             succession: Mutex::default(),
@@ -162,7 +164,7 @@ impl Agent {
     fn take_over(self: &Arc<Self>) -> Result<(), NodeError> {
         self.members.set_limitations(self.wait_for_kernel_features());
         let report = |error| lock(&self.readiness).record_blocked_takeover(error);
-        takeover::run(&self.members, report, || self.take_charge())?;
+        takeover::run(&self.members, report, || self.provide_feeds(), || self.take_charge())?;
         if self.members.is_spawning_disabled() {
             return Ok(());
         }
@@ -209,7 +211,22 @@ impl Agent {
                 Ok(())
             })
         });
+        self.serve_feeds()
+    }
 
+    /// Serves the feeds unless the previous agent does. A new member cannot start without them,
+    /// and an agent of version 0.1 has no relay.
+    fn provide_feeds(self: &Arc<Self>) -> Result<(), NodeError> {
+        if UnixStream::connect(feed_relay::socket_path()).is_ok() {
+            return Ok(());
+        }
+        self.serve_feeds()
+    }
+
+    fn serve_feeds(self: &Arc<Self>) -> Result<(), NodeError> {
+        if self.serves_feeds.swap(true, Ordering::Relaxed) {
+            return Ok(());
+        }
         let feed_path = feed_relay::socket_path();
         let feeds = unlink_and_bind(&feed_path)?;
         fs::set_permissions(&feed_path, fs::Permissions::from_mode(0o600))

@@ -19,6 +19,7 @@ use crate::state;
 pub(crate) fn run(
     members: &Members,
     report: impl Fn(NodeError),
+    provide_feeds: impl Fn() -> Result<(), NodeError>,
     take_charge: impl Fn() -> Result<(), NodeError>,
 ) -> Result<(), NodeError> {
     let find = |id: &str| state::sandboxes().find(|sandbox| sandbox.id == id);
@@ -33,6 +34,7 @@ pub(crate) fn run(
                     }
                 }
                 TakeoverAction::Start(id) => {
+                    provide_feeds()?;
                     if let Some(sandbox) = find(&id)
                         && let Err(error) = members.add(sandbox.clone())
                     {
