@@ -18,10 +18,10 @@ use operator_core::traffic::explain::{PolicyMatch, rules_in_order};
 use serde::Serialize;
 
 pub(crate) use links::explain_packet_over_link;
-pub(crate) use pods::{PacketEndpoint, PodLabels, explain_packet_between};
+pub(crate) use pods::{PacketEndpoint, SelectablePod, explain_packet_between};
 pub(crate) use query::{PacketQuery, parse_protocol};
 
-use bypass::{Peer, list_bypasses};
+use bypass::{Peer, describe_bypasses, list_bypasses};
 use query::RuleMatch;
 use testbed::error::LabError;
 use testbed::plan::LabPlan;
@@ -149,16 +149,16 @@ fn describe_packet_verdict(
     query: &PacketQuery,
     peer: Peer,
 ) -> String {
+    let bypasses = list_bypasses(members, query, FlowDirection::Outbound, peer);
+    describe_bypasses(bypasses, "leaves it unencrypted", &describe_rules(policies, members, query))
+}
+
+fn describe_rules(
+    policies: &[&GroupPolicy],
+    members: &[&GroupMember],
+    query: &PacketQuery,
+) -> String {
     let mut output = String::new();
-    for (entry, rule_match) in list_bypasses(members, query, FlowDirection::Outbound, peer) {
-        let outcome = format!("{entry} leaves it unencrypted");
-        match rule_match {
-            RuleMatch::Conditional(condition) => {
-                output += &format_conditional_outcome(&condition, &outcome)
-            }
-            _ => return output + &outcome,
-        }
-    }
     for policy in policies {
         let member = members.iter().find(|member| member.spec.group_ref.name == policy.name);
         for (association, rule) in rules_in_order(policy) {

@@ -7,7 +7,7 @@ use operator_core::member_status::policy_coverage::bypass_flow_to_deny_rules;
 use operator_core::pods::bypass_pods::to_wildcard_flow;
 use operator_core::resources::rule_expansion::reverse_rule;
 
-use super::{PacketQuery, RuleMatch};
+use super::{PacketQuery, RuleMatch, format_conditional_outcome};
 
 /// What is known about the other end of a packet.
 #[derive(Clone, Copy)]
@@ -59,4 +59,23 @@ pub(super) fn list_bypasses(
     }
     entries.retain(|(_, rule_match)| *rule_match != RuleMatch::No);
     entries
+}
+
+/// Says that the `entries` have the `effect`, and what happens `otherwise` unless one is certain.
+pub(super) fn describe_bypasses(
+    entries: Vec<(String, RuleMatch)>,
+    effect: &str,
+    otherwise: &str,
+) -> String {
+    let mut output = String::new();
+    for (entry, rule_match) in entries {
+        let outcome = format!("{entry} {effect}");
+        match rule_match {
+            RuleMatch::Conditional(condition) => {
+                output += &format_conditional_outcome(&condition, &outcome);
+            }
+            _ => return output + &outcome,
+        }
+    }
+    output + otherwise
 }

@@ -12,13 +12,12 @@ use operator_core::resources::strictness::{current_outgoing_plaintext, refuses_o
 use operator_core::traffic::explain::rules_in_order;
 
 use super::{
-    PacketQuery, Peer, RuleMatch, describe_packet_verdict, format_conditional_outcome,
-    list_bypasses,
+    PacketQuery, Peer, RuleMatch, describe_bypasses, describe_packet_verdict, list_bypasses,
 };
 
 /// What `bypassPods` selects a pod by.
 #[derive(Clone)]
-pub(crate) struct PodLabels {
+pub(crate) struct SelectablePod {
     pub(crate) namespace: String,
     pub(crate) namespace_labels: Labels,
     pub(crate) labels: Labels,
@@ -34,7 +33,7 @@ pub(crate) struct PacketEndpoint {
     /// Whether the cluster knows no owner of the address. A member with a `gm.yaml` may have it.
     pub(crate) is_unknown: bool,
     /// `None` unless the endpoint is a pod whose Namespace the user may read.
-    pub(crate) pod: Option<PodLabels>,
+    pub(crate) pod: Option<SelectablePod>,
 }
 
 impl PacketEndpoint {
@@ -159,17 +158,12 @@ fn describe_refusal(
     receiver: &PacketEndpoint,
     query: &PacketQuery,
 ) -> String {
-    let mut output = format!("{} has `outsiders: Deny`: ", receiver.name);
-    for (entry, rule_match) in receiver.list_bypasses(sender, query, FlowDirection::Inbound) {
-        let outcome = format!("{entry} allows the connection");
-        match rule_match {
-            RuleMatch::Conditional(condition) => {
-                output += &format_conditional_outcome(&condition, &outcome);
-            }
-            _ => return output + &outcome,
-        }
-    }
-    output + "it refuses the connection, unless a preset covers it"
+    let outcome = describe_bypasses(
+        receiver.list_bypasses(sender, query, FlowDirection::Inbound),
+        "allows the connection",
+        "it refuses the connection, unless a preset covers it",
+    );
+    format!("{} has `outsiders: Deny`: {outcome}", receiver.name)
 }
 
 /// Describes what happens to a packet from `sender` to `receiver`.

@@ -121,27 +121,29 @@ fn member_of_two_groups_uses_first_matching_rule() {
 
 #[test]
 fn a_rule_between_members_applies_under_a_condition() {
-    let networks = "Permit, source: 10.0.0.0/8, destination: 10.0.0.0/8";
-    let resources = manifests("", "").replace(networks, "Permit, between: Members");
+    let resources = manifests("", "").replace(BETWEEN_NETWORKS, BETWEEN_MEMBERS);
     assert_eq!(
         explain_yaml(&resources, Some("UDP"), Some((1, 2))),
         "wan: rule `all` of `wan` encrypts it if both addresses belong to pods of the group; otherwise no rule matches, so the packet is sent unencrypted"
     );
 }
 
+const BETWEEN_MEMBERS: &str = "Permit, between: Members";
+const BETWEEN_NETWORKS: &str = "Permit, source: 10.0.0.0/8, destination: 10.0.0.0/8";
+
+/// Returns a pod whose GroupMember has the `spec`, in a group of its namespace with the `rule`.
+fn member_pod(name: &str, namespace: &str, rule: &str, spec: &str) -> PacketEndpoint {
+    let file = tempfile::NamedTempFile::new().expect("a file");
+    std::fs::write(&file, manifests("", spec).replace(BETWEEN_NETWORKS, rule)).expect("written");
+    let resources = ValidatedManifests::load(&[file.path().to_owned()]).expect("valid");
+    let mut member = resources.members[0].clone();
+    member.metadata.namespace = Some(namespace.to_owned());
+    let groups = vec![(member, resources.build_policy("wan").expect("a policy"))];
+    PacketEndpoint { name: name.to_owned(), groups, is_unknown: false, pod: None }
+}
+
 #[test]
 fn pod_to_pod_explanation_uses_groups_of_both_endpoints() {
-    let end = |name: &str, namespace: &str, rule: &str| {
-        let file = tempfile::NamedTempFile::new().expect("a file");
-        let networks = "Permit, source: 10.0.0.0/8, destination: 10.0.0.0/8";
-        let rule = if rule.is_empty() { networks } else { rule };
-        std::fs::write(&file, manifests("", "").replace(networks, rule)).expect("written");
-        let resources = ValidatedManifests::load(&[file.path().to_owned()]).expect("valid");
-        let mut member = resources.members[0].clone();
-        member.spec.group_ref.namespace = Some(namespace.to_owned());
-        let groups = vec![(member, resources.build_policy("wan").expect("a policy"))];
-        PacketEndpoint { name: name.to_owned(), groups, is_unknown: false, pod: None }
-    };
     let query = PacketQuery {
         source: [10, 1, 1, 2].into(),
         destination: [10, 1, 2, 2].into(),
@@ -155,7 +157,7 @@ fn pod_to_pod_explanation_uses_groups_of_both_endpoints() {
         pod: None,
     };
     let [web, db, other] = [("web", "a"), ("db", "a"), ("other", "b")]
-        .map(|(name, namespace)| end(name, namespace, "Permit, between: Members"));
+        .map(|(name, namespace)| member_pod(name, namespace, BETWEEN_MEMBERS, ""));
     assert_eq!(explain_packet_between(&web, &db, &query), "rule `all` of `wan` encrypts it");
     for receiver in [&other, &outsider] {
         assert_eq!(
@@ -168,8 +170,8 @@ fn pod_to_pod_explanation_uses_groups_of_both_endpoints() {
         "ingress is not a member pod, so it goes unencrypted"
     );
 
-    let web = end("web", "a", "");
-    let other = end("other", "b", "");
+    let web = member_pod("web", "a", BETWEEN_NETWORKS, "");
+    let other = member_pod("other", "b", BETWEEN_NETWORKS, "");
     let vm = PacketEndpoint { is_unknown: true, ..outsider.clone() };
     let text = explain_packet_between(&vm, &web, &query);
     assert!(text.contains("gm.yaml, or behind one: rule `all` of `wan` encrypts it"), "{text}");
@@ -182,17 +184,9 @@ fn pod_to_pod_explanation_uses_groups_of_both_endpoints() {
 #[test]
 fn bypass_pods_tell_an_allowed_outsider_from_a_refused_one() {
     let spec = "  podSelector: {}\n  outsiders: Deny\n  bypassPods:\n  - { name: ingress, podSelector: { matchLabels: { app: ingress } }, protocol: TCP, sourcePorts: [\"8080\"] }\n";
-    let networks = "Permit, source: 10.0.0.0/8, destination: 10.0.0.0/8";
-    let file = tempfile::NamedTempFile::new().expect("a file");
-    std::fs::write(&file, manifests("", spec).replace(networks, "Permit, between: Members"))
-        .expect("written");
-    let resources = ValidatedManifests::load(&[file.path().to_owned()]).expect("valid");
-    let mut member = resources.members[0].clone();
-    member.metadata.namespace = Some("shop".to_owned());
-    let groups = vec![(member, resources.build_policy("wan").expect("a policy"))];
-    let web = PacketEndpoint { name: "web".to_owned(), groups, is_unknown: false, pod: None };
+    let web = member_pod("web", "shop", BETWEEN_MEMBERS, spec);
     let explain = |pod: Option<(&str, &str)>, port| {
-        let pod = pod.map(|(namespace, app)| PodLabels {
+        let pod = pod.map(|(namespace, app)| SelectablePod {
             namespace: namespace.to_owned(),
             namespace_labels: [].into(),
             labels: [("app".to_owned(), app.to_owned())].into(),

@@ -1,12 +1,14 @@
 //! The `explain` command for a live cluster. It shows how packets between pods and Services are
 //! handled.
 
+use std::collections::BTreeMap;
 use std::net::IpAddr;
 use std::process::ExitCode;
 
 use crds::v1alpha1::{GetVpnGroup, GroupMember};
 use k8s_openapi::api::core::v1::{Namespace, Pod, Service};
 use kube::{Api, ResourceExt};
+use operator_core::pods::bypass_pods::Labels;
 use operator_core::pods::services::sites::SITES_ANNOTATION;
 use operator_core::pods::services::{PodLocation, build_pod_dnat_table, cluster_ips_of_service};
 use operator_core::resources::group_member::pods::{group_members_for_pod, pod_ip_addresses};
@@ -24,7 +26,7 @@ use crate::cluster::table::render_structured;
 use crate::cluster::{hosts, object_reference, protected_flows, resources};
 use crate::command::CommandError;
 use crate::explain::{
-    PacketEndpoint, PacketQuery, PodLabels, explain_packet_between, explain_packet_over_link,
+    PacketEndpoint, PacketQuery, SelectablePod, explain_packet_between, explain_packet_over_link,
 };
 
 /// Default source port for a connection to a Service: the start of Linux's ephemeral port range.
@@ -43,7 +45,8 @@ impl ClusterSession {
     pub(super) async fn explain(&self, packet: &PacketArgs) -> Result<ExitCode, CommandError> {
         let to = &self.connection;
         let (source, pod) = resolve_address_and_pod(to, &packet.source).await?;
-        let sender = load_packet_endpoint(to, source, pod.as_ref()).await?;
+        let mut namespaces = NamespaceLabels::default();
+        let sender = load_packet_endpoint(to, source, pod.as_ref(), &mut namespaces).await?;
         let mut targets = Vec::new();
         if let Some(service) = resolve_service(to, &packet.destination).await? {
             let namespaced = to.with_namespace(&service.namespace().unwrap_or_default());
@@ -75,7 +78,8 @@ impl ClusterSession {
         let mut listed_groups = None;
         for (service, query, pod) in targets {
             query.validate()?;
-            let receiver = load_packet_endpoint(to, query.destination, pod.as_ref()).await?;
+            let receiver =
+                load_packet_endpoint(to, query.destination, pod.as_ref(), &mut namespaces).await?;
             let result = if query.destination == source {
                 "the packet does not leave the pod".to_owned()
             } else {
@@ -232,6 +236,7 @@ async fn load_packet_endpoint(
     connection: &Connection,
     address: IpAddr,
     pod: Option<&Pod>,
+    namespaces: &mut NamespaceLabels,
 ) -> Result<PacketEndpoint, ClusterError> {
     let (name, members) = match pod {
         Some(pod) => {
@@ -259,16 +264,26 @@ async fn load_packet_endpoint(
         groups.push((member, policy));
     }
     let pod = match pod {
-        Some(pod) => read_labels(connection, pod).await,
+        Some(pod) => namespaces.describe_pod(connection, pod).await,
         None => None,
     };
     Ok(PacketEndpoint { name, groups, is_unknown, pod })
 }
 
-/// Returns `None` if the Namespace cannot be read. The explanation then states a condition.
-async fn read_labels(connection: &Connection, pod: &Pod) -> Option<PodLabels> {
-    let namespace = pod.namespace()?;
-    let namespaces = Api::<Namespace>::all(connection.client.clone());
-    let namespace_labels = namespaces.get_metadata(&namespace).await.ok()?.labels().clone();
-    Some(PodLabels { namespace, namespace_labels, labels: pod.labels().clone() })
+/// Reads each Namespace once, however many endpoints a Service has.
+#[derive(Default)]
+struct NamespaceLabels(BTreeMap<String, Option<Labels>>);
+
+impl NamespaceLabels {
+    /// Returns `None` if the Namespace cannot be read. The explanation then states a condition.
+    async fn describe_pod(&mut self, connection: &Connection, pod: &Pod) -> Option<SelectablePod> {
+        let namespace = pod.namespace()?;
+        if !self.0.contains_key(&namespace) {
+            let api = Api::<Namespace>::all(connection.client.clone());
+            let found = api.get_metadata(&namespace).await.ok();
+            self.0.insert(namespace.clone(), found.map(|found| found.labels().clone()));
+        }
+        let namespace_labels = self.0[&namespace].clone()?;
+        Some(SelectablePod { namespace, namespace_labels, labels: pod.labels().clone() })
+    }
 }

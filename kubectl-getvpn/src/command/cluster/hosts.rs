@@ -27,6 +27,7 @@ use crate::cluster::connection::Connection;
 use crate::cluster::error::ClusterError;
 use crate::cluster::hosts::{ExternalEndpoint, find_host};
 use crate::cluster::installation::Installation;
+use crate::cluster::object_reference::take_namespace;
 use crate::cluster::permissions::{Permissions, Scope};
 use crate::cluster::pod_networks::PodNetworks;
 use crate::cluster::resources;
@@ -185,11 +186,10 @@ impl ClusterSession {
         now: bool,
         timeout: Duration,
     ) -> Result<ExitCode, CommandError> {
-        let (namespace, name) = match reference.split_once('/') {
-            Some((namespace, name)) => (Some(namespace), name),
-            None => (None, reference),
-        };
-        let member = find_host(&self.connection, namespace, name).await?.ok_or_else(|| {
+        let mut name = reference.to_owned();
+        let namespace = take_namespace(&mut name);
+        let name = name.as_str();
+        let member = find_host(&self.connection, namespace.as_deref(), name).await?.ok_or_else(|| {
             CommandError::usage_error(format!("there is no host `{reference}` that `member add` added; `kubectl get groupmembers -A` lists all GroupMembers"))
         })?;
         let connection = self.connection.with_namespace(&member.namespace().unwrap_or_default());
