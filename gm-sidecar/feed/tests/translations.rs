@@ -188,11 +188,17 @@ fn incremental_update_gives_the_same_table_as_a_full_resync() {
         }
         table.entries().clone()
     };
-    for bits in 0..=u16::MAX {
-        let [first, second, third] = [bits & 31, bits >> 5 & 31, bits >> 10].map(state);
-        let updates = [Update::diff(&first, &second), Update::diff(&second, &third)];
-        let mut responses = vec![Response::Snapshot(first)];
-        responses.extend(updates.map(Response::Update));
-        assert_eq!(table_after(responses), table_after(vec![Response::Snapshot(third)]), "{bits}");
+    let states: Vec<_> = (0..64).map(state).collect();
+    let snapshot = |index: usize| Response::Snapshot(states[index].clone());
+    let update =
+        |from: usize, to: usize| Response::Update(Update::diff(&states[from], &states[to]));
+    for third in 0..64 {
+        let expected = table_after(vec![snapshot(third)]);
+        for second in 0..32 {
+            for first in 0..32 {
+                let responses = vec![snapshot(first), update(first, second), update(second, third)];
+                assert_eq!(table_after(responses), expected, "{first}, {second}, {third}");
+            }
+        }
     }
 }
