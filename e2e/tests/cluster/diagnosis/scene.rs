@@ -32,6 +32,11 @@ impl<'a> Scene<'a> {
     pub(super) fn new(cluster: &'a Cluster) -> Self {
         delete_test_namespaces(cluster).expect("deleted");
         delete_default_group(cluster).expect("deleted");
+        // An agent that an earlier test has killed stays a note, which would come before ours.
+        cluster
+            .kubectl(&["-n", OPERATOR_NAMESPACE, "rollout", "restart", AGENTS])
+            .expect("restarted");
+        cluster.wait_for_rollout(OPERATOR_NAMESPACE, AGENTS, TIMEOUT).expect("running");
         let [front, shop, keys] = ["front", "shop", "keys"].map(|name| {
             Namespace::new(cluster, &format!("e2e-blind-{name}")).expect("a namespace")
         });
