@@ -116,14 +116,16 @@ impl Site {
         SocketAddr::new(address.parse().expect("an address"), NAME_PORT)
     }
 
+    /// Returns once the old pods are gone. The old leader outlives the rollout, and remembers what
+    /// the other site has sent.
     pub(crate) fn restart_operator(&self) {
+        let pods = "get pods -l app.kubernetes.io/component=operator -o name";
+        let old_pods = self.kubectl(OPERATOR_NAMESPACE, pods);
         self.kubectl(OPERATOR_NAMESPACE, "rollout restart deployment/getvpn-operator");
-        let restarted = self.cluster.wait_for_rollout(
-            OPERATOR_NAMESPACE,
-            "deployment/getvpn-operator",
-            TIMEOUT,
-        );
-        restarted.expect("a new operator");
+        for pod in old_pods.lines() {
+            let wait = format!("wait --for=delete {pod} --timeout={}s", TIMEOUT.as_secs());
+            self.kubectl(OPERATOR_NAMESPACE, &wait);
+        }
     }
 
     pub(crate) fn on_router(&self, script: &str) {

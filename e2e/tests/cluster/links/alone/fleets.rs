@@ -122,6 +122,7 @@ fn a_site_with_another_ca_gets_no_plaintext_and_replaces_no_link_unconfirmed() {
         let patch = r#"patch getvpngroup/cluster --subresource=status --type=merge -p {"status":{"links":null,"observedGeneration":-1}}"#;
         west.kubectl(OPERATOR_NAMESPACE, patch);
         west.wait_for_link(r#""applied":"True""#);
+        assert_eq!(west.group()["status"]["links"][0]["keyServers"], Value::Null);
         let late = west.new_pod(SHOP, "late");
         capture.add_members([late.address.ip()]);
         assert!(late.request(server.address).is_err(), "it knows no key server");
