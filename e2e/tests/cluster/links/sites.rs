@@ -119,11 +119,11 @@ impl Site {
     /// Returns once the old pods are gone. The old leader outlives the rollout, and remembers what
     /// the other site has sent.
     pub(crate) fn restart_operator(&self) {
-        let pods = "get pods -l app.kubernetes.io/component=operator -o name";
-        let old_pods = self.kubectl(OPERATOR_NAMESPACE, pods);
+        let old_pods = self.cluster.operator_pods().expect("listed");
         self.kubectl(OPERATOR_NAMESPACE, "rollout restart deployment/getvpn-operator");
-        for pod in old_pods.lines() {
-            let wait = format!("wait --for=delete {pod} --timeout={}s", TIMEOUT.as_secs());
+        for pod in old_pods {
+            let name = pod["metadata"]["name"].as_str().expect("a name");
+            let wait = format!("wait --for=delete pod/{name} --timeout={}s", TIMEOUT.as_secs());
             self.kubectl(OPERATOR_NAMESPACE, &wait);
         }
     }
