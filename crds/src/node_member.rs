@@ -147,7 +147,7 @@ pub struct Changes {
 pub struct JoiningPod {
     /// The pod's namespace, name and UID.
     pub pod: PodName,
-    /// The pod's addresses, used to find its network namespace.
+    /// The pod's addresses, used to find its network namespace. Empty if its status has none yet.
     pub addresses: Vec<IpAddr>,
     /// The settings from the pod's [`ANNOTATION`].
     pub member: NodeMember,

@@ -108,11 +108,13 @@ pub(crate) fn apply_membership_changes(members: &Members, mut changes: Changes) 
 
 fn build_sandbox(joining: JoiningPod, namespaces: &[Netns]) -> Result<Sandbox, NodeError> {
     let netns = netns::find_for_pod(namespaces, &joining.pod.uid, &joining.addresses)?;
+    let addresses =
+        if joining.addresses.is_empty() { netns.pod_addresses() } else { joining.addresses };
     Ok(Sandbox {
         id: netns.id.clone(),
         netns: netns.path.clone(),
         pod: joining.pod,
-        addresses: joining.addresses,
+        addresses,
         member: joining.member,
         was_running: true,
         joins_inbound_only: joining.is_inbound_only,

@@ -253,8 +253,9 @@ pub fn plan_member(
     });
     let without_sidecar = running.iter().map(|pod| pod.name.clone());
     // A pod that gets no network sends nothing, and nothing that getvpn does would start it.
-    let joining_count =
-        starting.iter().filter(|pod| pod.node.is_some() && !migration::is_stuck(view, pod)).count();
+    let may_start =
+        |pod: &&&Workload| pod.node.is_some() && !migration::is_stuck(view, member, pod);
+    let joining_count = starting.iter().filter(may_start).count();
     if running.is_empty() {
         conditions.extend(build_joining_pods_condition(joining_count));
     }

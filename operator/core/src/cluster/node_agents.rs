@@ -21,7 +21,9 @@ use crate::pods::injection::{
     build_group_leave_patch, build_label_repair_patch, build_removal_patch,
 };
 use crate::resources::deletion::admits_pods;
-use crate::resources::group_member::pods::{has_readiness_gate, is_ready, uses_node_agent};
+use crate::resources::group_member::pods::{
+    has_readiness_gate, is_adopted, is_ready, uses_node_agent,
+};
 use crate::resources::pod_selection::{PodLabels, SelectorIndex};
 use crate::workload::{Identity, Kind, REASON_NODE_AGENT_UNAVAILABLE, Workload};
 
@@ -212,6 +214,13 @@ fn is_unprotected(view: &View<'_>, pod: &Identity) -> bool {
     !members.is_empty() && !members.into_iter().any(admits_pods)
 }
 
+/// Returns whether the containers of a member pod may run. They can before its status has an
+/// address, unless an init container makes them wait for the member.
+fn may_run(pod: &Workload) -> bool {
+    !(pod.is_terminating || pod.is_finished || pod.uses_host_network)
+        && (!pod.addresses.is_empty() || pod.member_pod().is_some_and(is_adopted))
+}
+
 /// Compares the members that `node` should have with those `running` there. Returns the pods that
 /// may have to join, and those that may have to leave. See [`confirm_joining`] and [`has_left`].
 pub fn compare_members<'r>(
@@ -224,7 +233,7 @@ pub fn compare_members<'r>(
     let mut missing: BTreeMap<_, _> = members.map(|pod| (pod.uid.as_str(), pod)).collect();
     let unknown: Vec<_> =
         running.iter().filter(|pod| missing.remove(pod.uid.as_str()).is_none()).collect();
-    let joining = missing.into_values().filter(|pod| pod.is_active());
+    let joining = missing.into_values().filter(|pod| may_run(pod));
     (joining.map(|pod| pod.pod_name()).collect(), unknown)
 }
 
@@ -239,7 +248,7 @@ pub fn confirm_joining(
     let member = serde_json::from_str(current.annotations().get(ANNOTATION)?).ok()?;
     let current = Workload::from_pod(current);
     let members = SelectorIndex::new(members.iter().map(AsRef::as_ref));
-    (current.uid == pod.uid && current.kind == Kind::OnNode && current.is_active()).then(|| {
+    (current.uid == pod.uid && current.kind == Kind::OnNode && may_run(&current)).then(|| {
         JoiningPod {
             pod: pod.clone(),
             addresses: current.addresses.clone(),

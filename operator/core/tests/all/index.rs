@@ -6,7 +6,7 @@ use std::time::{Duration, Instant};
 
 use crds::enrolment::WatchResponse;
 use crds::feed::FORMER_MEMBER_TIMEOUT;
-use crds::node_member::{ANNOTATION, PodName};
+use crds::node_member::{ANNOTATION, PodName, WAIT_CONTAINER};
 use crds::v1alpha1::{GroupMemberStatus, MigrationStep};
 use operator_core::cluster::configuration::{Caller, build_for_pod};
 use operator_core::cluster::groups::default_ip_blocks;
@@ -22,6 +22,8 @@ use operator_core::traffic::edges::Owner;
 use operator_core::traffic::ledgers::Ledgers;
 use serde::de::DeserializeOwned;
 use serde_json::{Value, json};
+
+use crate::outgoing_plaintext;
 
 pub(crate) type Change = fn(&mut Value);
 
@@ -232,10 +234,16 @@ fn an_address_that_another_pod_holds_is_not_vacant() {
 
 #[test]
 fn only_running_pods_without_host_network_join() {
-    let changes: [(Change, bool); 5] = [
+    let waits_for_plugin: Change = |pod| {
+        pod["status"]["podIP"] = Value::Null;
+        pod["spec"]["initContainers"] = json!([{ "name": WAIT_CONTAINER }]);
+    };
+    let changes: [(Change, bool); 6] = [
         (|_| (), true),
         (|pod| pod["spec"]["hostNetwork"] = json!(true), false),
-        (|pod| pod["status"]["podIP"] = Value::Null, false),
+        // Its containers may run before the kubelet reports its address.
+        (|pod| pod["status"]["podIP"] = Value::Null, true),
+        (waits_for_plugin, false),
         (|pod| pod["status"]["phase"] = json!("Succeeded"), false),
         (|pod| pod["metadata"]["deletionTimestamp"] = json!("2030-01-01T00:00:00Z"), false),
     ];
@@ -344,6 +352,40 @@ fn a_new_group_member_starts_with_plaintext_only_for_a_pod_without_a_member() {
     };
     assert_eq!(first_step(unscheduled_without_sidecar), (MigrationStep::InboundOnly, true));
     assert_eq!(first_step(|_| ()), (MigrationStep::Bidirectional, true));
+}
+
+#[test]
+fn a_pod_without_an_address_is_skipped_only_if_an_agent_can_give_it_a_member() {
+    let plan = |is_labelled: bool, is_agent_ready: &str| {
+        let mut objects = outgoing_plaintext::objects();
+        objects["member"]["status"] = Value::Null;
+        let mut cluster = outgoing_plaintext::apply(&objects);
+        let mut starting = pod(3, |_| ());
+        starting["metadata"]["creationTimestamp"] = json!("1970-01-01T00:00:00Z");
+        let no_sandbox = json!({ "type": "PodReadyToStartContainers", "status": "False" });
+        starting["status"] = json!({ "phase": "Pending", "conditions": [no_sandbox] });
+        if !is_labelled {
+            starting["metadata"]["annotations"] = Value::Null;
+        }
+        cluster.apply(Object::Pod(parse(starting)));
+        let mut agent = pod(20, |_| ());
+        agent["metadata"] =
+            json!({ "name": "agent", "labels": { "getvpn.dev/role": "node-agent" } });
+        agent["status"]["conditions"] = json!([{ "type": "Ready", "status": is_agent_ready }]);
+        cluster.apply(Object::Pod(parse(agent)));
+        cluster.advance(60);
+        let member = parse(objects["member"].clone());
+        plan_member(&cluster.view(), &MemberInputs::new(&member), &mut Ledgers::default()).status
+    };
+    for is_labelled in [false, true] {
+        let is_held = |is_agent_ready| {
+            plan(is_labelled, is_agent_ready).migration.expect("a migration").from.is_some()
+        };
+        assert_eq!(["False", "True"].map(is_held), [true, false], "{is_labelled}");
+    }
+    let is_awaited =
+        |is_agent_ready| json!(plan(false, is_agent_ready)).to_string().contains("not joined yet");
+    assert_eq!(["False", "True"].map(is_awaited), [true, false]);
 }
 
 #[test]

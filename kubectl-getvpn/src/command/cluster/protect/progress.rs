@@ -267,7 +267,10 @@ pub(super) async fn check_all_pods_registered(
     let status = status.unwrap_or_default();
     let stranded = pods.extract_if(.., |it| {
         let must_join = !runs_member(it) && !is_finished_or_terminating(it);
-        (unready_nodes.has_pod(it) && !must_join) || is_stuck_without_network(it)
+        // Such a pod may run although its status has no address.
+        let needs_agent =
+            must_join && placement == MemberPlacement::Node && !node_name(it).is_empty();
+        (unready_nodes.has_pod(it) && !must_join) || (is_stuck_without_network(it) && !needs_agent)
     });
     let stranded: Vec<String> = stranded.map(|it| it.name_any()).collect();
     // The count of registered pods may include stranded ones, and so hide a pod without keys.

@@ -11,7 +11,7 @@ use crds::v1alpha1::{
 use kube::ResourceExt;
 
 use crate::cluster::index::View;
-use crate::cluster::node_agents::has_node_placement;
+use crate::cluster::node_agents::{has_node_placement, list_agents};
 use crate::cluster::{groups, services};
 use crate::feed::{MembershipTopic, PodState, is_node_ready};
 use crate::link;
@@ -30,14 +30,22 @@ use crate::workload::{Kind, Workload};
 /// Age at which a pod that still has no network no longer holds a migration.
 const NETWORK_TIMEOUT_SECONDS: i64 = 30;
 
+fn needs_agent(member: &GroupMember, pod: &Workload) -> bool {
+    pod.kind == Kind::OnNode || has_node_placement(member)
+}
+
 /// Returns whether a scheduled pod has waited so long for its network that nothing waits for it.
-pub(super) fn is_stuck(view: &View<'_>, pod: &Workload) -> bool {
+pub(super) fn is_stuck(view: &View<'_>, member: &GroupMember, pod: &Workload) -> bool {
     let age = pod.created.as_ref().map(|created| view.now.seconds() - created.0.as_second());
     // Without the kubelet's word, the pod may run while the API server was down.
     pod.has_lost_sandbox
         && pod.addresses.is_empty()
         && view.is_on_ready_node(pod)
         && age > Some(NETWORK_TIMEOUT_SECONDS)
+        // The kubelet reports a network only once it has started all containers. The first may run
+        // long before that, and only an agent can notice it.
+        && (!needs_agent(member, pod)
+            || pod.node.as_deref().is_some_and(|node| list_agents(view).ready.contains(node)))
 }
 
 /// A GroupMember that passed validation against its group.
@@ -213,16 +221,16 @@ impl AcceptedMember<'_> {
             self.pods.iter().filter(|pod| !pod.is_terminating && self.is_unreachable(pod));
         // An agent adds a pod whenever it starts, but a pod without a sidecar never gets one.
         let joins_later = |pod: &Workload| {
-            (pod.kind == Kind::OnNode || has_node_placement(self.member))
-                && (pod.node.is_none() || is_stuck(self.view, pod))
+            needs_agent(self.member, pod)
+                && (pod.node.is_none() || is_stuck(self.view, self.member, pod))
         };
         let all = self.unjoined.iter().chain(unreachable);
         let may_run = all.filter(|pod| !joins_later(pod));
         may_run.map(|pod| pod.name.clone()).collect()
     }
 
-    /// Returns whether a member pod may run although its agent, which finds a pod by its address,
-    /// cannot give it a member.
+    /// Returns whether a member pod may run although the steps, which wait only for pods with an
+    /// address, do not cover it.
     fn is_unreachable(&self, pod: &Workload) -> bool {
         // An injected pod waits for its member, unless it has left an earlier GroupMember since.
         let is_injected = pod.member_pod().is_some_and(has_readiness_gate)

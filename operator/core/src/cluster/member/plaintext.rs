@@ -184,7 +184,9 @@ impl AcceptedMember<'_> {
         // The status of a pod may lag, and one that is being deleted can run for hours.
         let may_run = |pod: &&&Workload| {
             pod.node.is_some()
-                && !(pod.is_finished || pod.uses_host_network || is_stuck(self.view, pod))
+                && !(pod.is_finished
+                    || pod.uses_host_network
+                    || is_stuck(self.view, self.member, pod))
         };
         let running = self.unjoined.iter().chain(self.terminating).filter(may_run);
         check(REASON_REHEARSING, "these pods have no member", running.map(|pod| pod.describe()))?;
