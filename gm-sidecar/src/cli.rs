@@ -136,6 +136,9 @@ pub struct RunArguments {
     /// Remove the firewall rules on a clean exit; by default they stay active
     #[arg(long)]
     pub remove_guard: bool,
+    /// Save the rules that apply until registration, for `nft -f` after a failed start at boot
+    #[arg(long, value_name = "FILE")]
+    pub boot_rules: Option<PathBuf>,
 }
 
 /// Argument that selects the configuration file.

@@ -21,9 +21,9 @@ use gm_sidecar_member::config::{Config, FailureMode};
 use gm_sidecar_member::control::{client, status_text};
 use gm_sidecar_member::credential_reload::CredentialWatcher;
 use gm_sidecar_member::host_warnings::check_route_dependency;
-use gm_sidecar_member::kernel::KernelError;
 use gm_sidecar_member::kernel::netfilter::nft::FirewallError;
 use gm_sidecar_member::kernel::network::{NetworkError, list_other_tunnels};
+use gm_sidecar_member::kernel::{KernelError, boot_rules};
 use gm_sidecar_member::metrics::LatestReport;
 use gm_sidecar_member::pod::{self, PodEnvironment, PodError, heartbeat, probe, release};
 use gm_sidecar_member::requirements::{self, Missing, Role};
@@ -149,6 +149,9 @@ fn run(arguments: RunArguments) -> Result<(), ExitError> {
         return Err(ExitError::usage_error(
             "the capability CAP_NET_ADMIN is missing; run as root, or grant it to the container",
         ));
+    }
+    if let Some(path) = &arguments.boot_rules {
+        boot_rules::save(path, &installed);
     }
     let hardening = hardening::apply();
     tracing::info!(

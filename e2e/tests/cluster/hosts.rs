@@ -227,6 +227,7 @@ impl Scenario<'_> {
         self.wait_for_status("db", "no interface `typo0`");
         self.patch("db", &json!({ "interfaces": ["ens3"], "bypass": [{ "name": "backup", "protocol": "TCP", "sourcePorts": ["8873"] }] }));
         self.db.wait_until("gm-sidecar status | grep 8873");
+        self.db.sh("grep 8873 /var/lib/getvpn-host/boot.nft");
         self.patch("db", &json!({ "sidecar": { "mtuBytes": 1300 } }));
         self.db.wait_until("ip link show getvpn0 | grep 'mtu 12' && gm-sidecar probe ready");
     }

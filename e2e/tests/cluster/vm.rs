@@ -89,13 +89,17 @@ impl<'a> Application<'a> {
     fn reboot(&self, vm: &mut Vm<'_>, peers: impl IntoIterator<Item = IpAddr>) {
         let capture = self.capture(peers);
         vm.reboot().expect("rebooted");
-        let before = capture.counts().esp;
-        let encrypts = || Ok((capture.counts().esp > before + 100).then_some(()));
-        Cluster::wait_for("ESP after the boot", TIMEOUT, encrypts).expect(vm.name);
+        wait_for_esp(&capture, vm.name);
         let counts = capture.finish().expect("a capture");
         println!("{}: {counts:?}", vm.name);
         assert_eq!(counts.plaintext, 0, "{counts:?}");
     }
+}
+
+fn wait_for_esp(capture: &ClusterCapture, machine: &str) {
+    let before = capture.counts().esp;
+    let encrypts = || Ok((capture.counts().esp > before + 100).then_some(()));
+    Cluster::wait_for("ESP after the boot", TIMEOUT, encrypts).expect(machine);
 }
 
 fn prepare_node(cluster: &Cluster, root: &Path) -> Result<()> {
@@ -239,6 +243,46 @@ fn reboot_host(application: &Application<'_>, base: &Path) {
     run_on(cluster, "control", "nft delete table netdev e2e").expect("deleted");
     assert_eq!(capture.finish().expect("a capture").plaintext, 0);
 
-    vm.sh("gm-sidecar leave; getent hosts backend.test; test ! -e /etc/systemd/system/gm-host-wait-online.service")
+    // Earlier releases wrote no unit for a failed start.
+    vm.sh("cd /etc/systemd/system; rm gm-host-firewall.service
+        sed -i 's/ gm-host-firewall.service//' gm-host.service
+        systemctl daemon-reload; systemctl restart gm-host")
+        .expect("as after an upgrade");
+    for program in ["/usr/bin/gm-sidecar", "/usr/sbin/nft"] {
+        let capture = application.capture([HOST.1.into()]);
+        reboot_without(&mut vm, program);
+        wait_for_esp(&capture, vm.name);
+        assert_eq!(capture.finish().expect("a capture").plaintext, 0, "{program}");
+    }
+
+    vm.sh("gm-sidecar leave; getent hosts backend.test; test -z \"$(find /etc/systemd -name 'gm-host*.service')\"")
         .expect("left");
+    vm.sh("cd /etc/getvpn; echo 000102030405060708090a0b0c0d0e0f >psk.key
+        cat >gm.yaml <<END
+name: edge
+interfaces: [$(ls /sys/class/net | grep ^en)]
+identity: { type: FQDN, value: edge.member.getvpn }
+groups:
+- groupID: 7
+  keyServers: ['10.100.0.1:848']
+  keyServerIdentities: [{ type: FQDN, value: '*.keyserver.getvpn' }]
+  authentication: { preSharedKeyFile: psk.key }
+END
+        systemctl mask gm-sidecar-wait-online; systemctl enable --now gm-sidecar")
+        .expect("a member with a configuration file");
+    let capture = application.capture([]);
+    reboot_without(&mut vm, "/usr/bin/gm-sidecar");
+    assert_eq!(capture.finish().expect("a capture").plaintext, 0);
+}
+
+/// Boots without `program`, and restores it once the network is up and the sender has tried it.
+fn reboot_without(vm: &mut Vm<'_>, program: &str) {
+    vm.sh(&format!("mv {program} /root/missing")).expect("moved");
+    vm.reboot().expect("rebooted");
+    vm.sh(&format!(
+        "/lib/systemd/systemd-networkd-wait-online --timeout=600; systemctl is-active sender; sleep 3
+        if timeout 5 getent hosts backend.test; then exit 1; fi
+        mv /root/missing {program}"
+    ))
+    .expect("online, but blocked");
 }

@@ -12,14 +12,13 @@ use std::path::{Path, PathBuf};
 
 use crds::feed::MigrationStep;
 use crds::host::{HostName, MEMBER_NAME};
-use crds::member_config::{FlowEntry, IkeConfig, default_tun_device};
+use crds::member_config::default_tun_device;
 use crds::pod::CONTROL_SOCKET_FILE;
 use gm_core::member::TrafficPlan;
-use gm_firewall::layout::Mark;
-use gm_firewall::{Firewall, Rules};
+use gm_firewall::Rules;
 use serde::{Deserialize, Serialize};
 
-use crate::config::{FailureMode, NetworkConfig, build_selectors};
+use crate::config::NetworkConfig;
 use crate::control::client;
 use crate::kernel::network::remove_stale_routing;
 use crate::kernel::{FirewallState, read_firewall_state, remove_kernel_state};
@@ -105,33 +104,17 @@ pub async fn install_initial_firewall() -> Result<(PodEnvironment, Rules), HostE
         || HostError::Refused("this host has not joined; run `gm-sidecar join`".to_owned());
     let record = Record::load(directory).transpose().ok_or_else(not_joined)?;
     let detected = record.as_ref().map_or(&[][..], |it| &it.interfaces);
-    let saved = pod::host_mode::load_saved_config(directory, detected);
-    let interfaces = saved.as_ref().map_or(detected, |it| &it.interfaces);
-    let firewall = Firewall {
-        operator: pod::read_endpoint(directory).ok(),
-        ..Firewall::new(
-            MEMBER_NAME,
-            interfaces,
-            &default_tun_device(),
-            Mark::own(None),
-            IkeConfig::default().port,
-        )
-    };
-    let is_inbound_only = match read_firewall_state(&firewall).map_err(RunError::from)? {
+    let (mut rules, failure_mode) = pod::host_mode::build_initial_rules(directory, detected);
+    let is_inbound_only = match read_firewall_state(&rules.firewall).map_err(RunError::from)? {
         FirewallState::Active => false,
         FirewallState::InboundOnly => true,
         FirewallState::Inactive => directory.join(pod::host_mode::JOINING_FILE).exists(),
     };
-    let (failure_mode, allowed) = match &saved {
-        Some(config) => (config.failure_mode, config.flows_allowed_before_registration()),
-        None => (FailureMode::FailClosed, build_selectors(&[FlowEntry::ssh_server()])),
-    };
-    let closed = failure_mode == FailureMode::FailClosed && !is_inbound_only;
-    let mut rules = Rules::new(firewall, TrafficPlan::for_unregistered_member(closed, allowed));
     if is_inbound_only {
+        rules.plan = TrafficPlan::for_unregistered_member(false, rules.plan.allow_plaintext);
         rules.pod.step = MigrationStep::InboundOnly;
     }
-    runner::check_interfaces_and_install_firewall(&mut rules).await?;
+    runner::install_firewall_or_routes(&NetworkConfig::default(), &mut rules).await?;
     remove_stale_routing(&NetworkConfig::default()).await.map_err(RunError::from)?;
     let Record { host, interfaces, .. } = record?;
     let environment = PodEnvironment {

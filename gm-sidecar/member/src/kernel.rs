@@ -5,6 +5,7 @@
 //! whenever another program changes something. A failed write leaves the old rules active and the
 //! member not ready.
 
+pub mod boot_rules;
 mod cleanup;
 pub mod client_tags;
 mod conntrack;

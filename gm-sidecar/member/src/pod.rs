@@ -300,7 +300,7 @@ pub async fn run(
     match pod_env.on_node {
         Some(_) => tasks.spawn(heartbeat::send_while_running(latest.clone())),
         None if pod_env.is_host => {
-            tasks.spawn(host_mode::finish_joining(pod_env.state_dir.clone(), feed.clone()))
+            tasks.spawn(host_mode::finish_joining(pod_env.clone(), feed.clone()))
         }
         None => {
             tasks.spawn(release::stop_when_requested(pod_env.state_dir.clone(), trigger.clone()))

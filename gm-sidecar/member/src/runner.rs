@@ -43,8 +43,8 @@ use monitoring::TICK_INTERVAL;
 pub(crate) use handover::connect_to_predecessor;
 pub use handover::{Handover, HandoverState};
 pub(crate) use reconfiguration::changes_needing_restart;
-pub(crate) use start::check_interfaces_and_install_firewall;
 pub use start::{RunError, install_fallback_firewall, install_initial_firewall, run};
+pub(crate) use start::{check_interfaces_and_install_firewall, install_firewall_or_routes};
 
 /// Number of timer ticks allowed for draining the TUN device.
 ///

@@ -68,6 +68,30 @@ fn failed_first_start_installs_fallback_rules() {
 
 #[test]
 #[ignore = "needs root"]
+fn saved_rules_block_without_the_program_and_never_replace_its_own() {
+    let (namespace, member) = set_up("gvt-boot");
+    let file = member.boot_rules();
+    let load = || namespace.succeeds(&["nft", "-f", file.to_str().expect("a path")]);
+    start_and_kill(&namespace, &member);
+    let own = rules(&namespace, &member);
+    assert!(!load());
+    assert_eq!(rules(&namespace, &member), own);
+
+    assert!(member.run(&namespace, "cleanup").status.success());
+    wait_until("a ping reply", || namespace.reaches_neighbour());
+    assert!(load());
+    assert!(!namespace.reaches_neighbour());
+    assert!(rules(&namespace, &member).contains("udp dport 9 "), "`allowClear` applies");
+
+    let list =
+        "allowClear:\n- { name: neighbour-discovery-test, protocol: UDP, destinationPorts: [9] }";
+    member.edit(list, "failureMode: FailOpen");
+    start_and_kill(&namespace, &member);
+    assert!(!file.exists());
+}
+
+#[test]
+#[ignore = "needs root"]
 fn failed_first_start_on_terminal_installs_no_rules() {
     for (name, right, wrong) in [
         ("gvt-typed-name", "[eth0]", "[eth9]"),

@@ -180,6 +180,10 @@ impl Member {
         self.path("control.sock")
     }
 
+    pub(crate) fn boot_rules(&self) -> PathBuf {
+        self.path("state/boot.nft")
+    }
+
     pub(crate) fn table(&self) -> String {
         format!("getvpn_{}", self.name)
     }
@@ -207,7 +211,7 @@ impl Member {
         variables: &[(&str, &str)],
     ) -> ChildGuard {
         let mut command = self.command(namespace, "run");
-        command.envs(variables.iter().copied());
+        command.arg("--boot-rules").arg(self.boot_rules()).envs(variables.iter().copied());
         command.stdout(Stdio::null()).stderr(Stdio::null());
         ChildGuard(command.spawn().expect("the program"))
     }

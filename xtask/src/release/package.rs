@@ -24,7 +24,11 @@ pub(super) struct PackageRecipe {
 pub(super) const PACKAGES: [PackageRecipe; 3] = [
     PackageRecipe {
         name: "gm-sidecar",
-        units: &["gm-sidecar.service", "gm-sidecar-wait-online.service"],
+        units: &[
+            "gm-sidecar.service",
+            "gm-sidecar-firewall.service",
+            "gm-sidecar-wait-online.service",
+        ],
         depends: &["nftables"],
         summary: "GET VPN group member",
         description: "Encrypts the traffic of this host and the hosts behind it with group keys.",

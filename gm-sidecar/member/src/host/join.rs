@@ -46,7 +46,7 @@ pub struct JoinArguments {
     /// Read the token from this file instead of standard input
     #[arg(long, value_name = "FILE")]
     pub token_file: Option<std::path::PathBuf>,
-    /// Do not install and start the systemd units gm-host.service and gm-host-wait-online.service
+    /// Do not install and start the systemd unit gm-host.service and its two helpers
     #[arg(long)]
     pub no_service: bool,
     /// Time to wait until the host's traffic is encrypted

@@ -1,14 +1,17 @@
-//! The systemd units that run `gm-sidecar host`, and delay `network-online.target` until it has keys.
+//! The systemd units that run `gm-sidecar host`, block traffic if it fails at boot, and delay
+//! `network-online.target` until it has keys.
 
 use std::fs;
 use std::path::{Path, PathBuf};
 use std::process::{Command, Stdio};
 
 use super::{DIRECTORY, HostError};
+use crate::pod::host_mode::BOOT_RULES_FILE;
 
 const UNIT: &str = "gm-host.service";
 /// Each unit with the packaged one that it derives from, which has the right order at boot.
-const UNITS: [(&str, &str); 2] = [
+const UNITS: [(&str, &str); 3] = [
+    ("gm-host-firewall.service", include_str!("../../../package/gm-sidecar-firewall.service")),
     (
         "gm-host-wait-online.service",
         include_str!("../../../package/gm-sidecar-wait-online.service"),
@@ -27,11 +30,13 @@ pub(super) fn has_systemd() -> bool {
 fn render(packaged: &str, program: &Path) -> String {
     let program = program.to_string_lossy().replace('%', "%%");
     packaged
+        .replace(" --boot-rules /var/lib/gm-sidecar/boot.nft", "")
+        .replace("/var/lib/gm-sidecar/boot.nft", &format!("{DIRECTORY}/{BOOT_RULES_FILE}"))
         .replace(" run --config /etc/getvpn/gm.yaml", " host")
         .replace(" --config /etc/getvpn/gm.yaml", "")
         .replace("/etc/getvpn/gm.yaml", DIRECTORY)
         .replace("gm-sidecar.service", UNIT)
-        .replace("gm-sidecar-wait", "gm-host-wait")
+        .replace("gm-sidecar-", "gm-host-")
         .replace("/usr/bin/gm-sidecar", &format!("{program:?}"))
 }
 
@@ -47,21 +52,22 @@ pub(super) fn install_and_start() -> Result<(), HostError> {
     systemctl(&["enable", "--now", UNIT])
 }
 
-/// Adds the second unit on a host that an earlier release has joined, from its next boot on. The
-/// first unit stays as it is, because the administrator may have edited it.
+/// Adds the units that a host lacks because an earlier release has joined it, from its next boot
+/// on. The member's unit stays as it is, because the administrator may have edited it.
 pub fn update_units() {
-    let [waiting @ (name, _), _] = UNITS;
-    if !unit_path(UNIT).exists() || unit_path(name).exists() {
+    if !unit_path(UNIT).exists() {
         return;
     }
     let wants = unit_path(&format!("{UNIT}.wants"));
-    let linked = write_unit(waiting).and_then(|()| {
-        fs::create_dir_all(&wants)
-            .and_then(|()| std::os::unix::fs::symlink(unit_path(name), wants.join(name)))
-            .map_err(HostError::with_path(&wants))
-    });
-    if let Err(error) = linked {
-        tracing::warn!(%error, "cannot delay network-online.target until the member has keys");
+    for unit @ (name, _) in UNITS.into_iter().filter(|(name, _)| !unit_path(name).exists()) {
+        let linked = write_unit(unit).and_then(|()| {
+            fs::create_dir_all(&wants)
+                .and_then(|()| std::os::unix::fs::symlink(unit_path(name), wants.join(name)))
+                .map_err(HostError::with_path(&wants))
+        });
+        if let Err(error) = linked {
+            tracing::warn!(%error, unit = name, "cannot add a systemd unit for the next boot");
+        }
     }
 }
 
@@ -93,12 +99,17 @@ mod tests {
 
     #[test]
     fn units_run_this_program_while_the_host_has_joined() {
-        let [waiting, member] =
+        let [firewall, waiting, member] =
             UNITS.map(|(_, packaged)| render(packaged, Path::new("/opt/get vpn/100%/gm-sidecar")));
         for (unit, line) in [
             (&member, "ExecStart=\"/opt/get vpn/100%%/gm-sidecar\" host"),
             (&member, "ConditionPathExists=/var/lib/getvpn-host"),
-            (&member, "Wants=network-pre.target gm-host-wait-online.service"),
+            (
+                &member,
+                "Wants=network-pre.target gm-host-firewall.service gm-host-wait-online.service",
+            ),
+            (&firewall, "ConditionPathExists=/var/lib/getvpn-host/boot.nft"),
+            (&firewall, "After=gm-host.service"),
             (&waiting, "ExecStart=\"/opt/get vpn/100%%/gm-sidecar\" probe startup"),
             (&waiting, "ConditionPathExists=/var/lib/getvpn-host"),
             (&waiting, "After=gm-host.service"),

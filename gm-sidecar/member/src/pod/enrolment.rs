@@ -270,6 +270,9 @@ impl Enrolment {
         if let Err(error) = saved.save(&self.pod_env.state_dir) {
             tracing::warn!(%error, "cannot save the configuration for the next restart");
         }
+        if self.pod_env.is_host {
+            host_mode::save_boot_rules(&self.pod_env);
+        }
     }
 
     /// Returns the IDs of groups that were deleted and recreated since the operator's previous

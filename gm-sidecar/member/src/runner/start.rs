@@ -21,7 +21,7 @@ use tokio::sync::mpsc;
 use super::drop_log::DropLogLimiter;
 use super::event_log::EventLog;
 use super::{Handover, RunOptions, Runner, RunnerInputs, handover};
-use crate::config::{Config, ConfigError, FailureMode, FallbackRules};
+use crate::config::{Config, ConfigError, FailureMode, FallbackRules, NetworkConfig};
 use crate::datapath::{self, DatapathFds, Handle, StartError};
 use crate::ike::{IkeError, IkeSockets};
 use crate::kernel::netfilter::nft::FirewallError;
@@ -81,28 +81,34 @@ pub async fn install_initial_firewall(config: &Config) -> Result<Rules, RunError
     let plan =
         TrafficPlan::for_unregistered_member(closed, config.flows_allowed_before_registration());
     let mut rules = Rules::new(firewall, plan);
-    if closed {
-        let result = check_interfaces_and_install_firewall(&mut rules).await;
-        if let Err(RunError::Firewall(_)) = &result {
-            block_with_routes(config, &rules).await;
-        }
-        result?;
-    } else if is_firewall_active(&rules.firewall)? {
+    if !closed && is_firewall_active(&rules.firewall)? {
         // Do not replace the existing firewall rules with fail-open rules yet. If startup then
         // failed, the host would be left unprotected.
         check_interfaces(&config.interfaces).await?;
     } else {
-        check_interfaces_and_install_firewall(&mut rules).await?;
+        install_firewall_or_routes(&config.network, &mut rules).await?;
     }
     Ok(rules)
 }
 
+/// Installs the firewall rules. If that fails, routes block what the rules would have blocked.
+pub(crate) async fn install_firewall_or_routes(
+    network: &NetworkConfig,
+    rules: &mut Rules,
+) -> Result<(), RunError> {
+    let result = check_interfaces_and_install_firewall(rules).await;
+    if rules.plan.closed && matches!(result, Err(RunError::Firewall(_))) {
+        block_with_routes(network, rules).await;
+    }
+    result
+}
+
 /// Blocks traffic on the protected interfaces with routes, as a fallback when the firewall cannot
 /// be installed.
-async fn block_with_routes(config: &Config, rules: &Rules) {
+async fn block_with_routes(network: &NetworkConfig, rules: &Rules) {
     let closed = async {
-        let mut network = RoutingManager::open(&config.network, &rules.firewall).await?;
-        network.block_with_routes(&rules.plan).await
+        let mut routing = RoutingManager::open(network, &rules.firewall).await?;
+        routing.block_with_routes(&rules.plan).await
     };
     match closed.await {
         Ok(()) => tracing::warn!(
