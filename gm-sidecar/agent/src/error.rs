@@ -56,8 +56,8 @@ pub enum NodeError {
     NetnsNotFound(&'static str),
     #[error("several network namespaces have the pod's IP addresses; restart the pod")]
     NetnsAmbiguous,
-    #[error("the pod has no network yet, and joins when it starts")]
-    NoNetworkYet,
+    #[error("the pod has no address yet, and joins when it gets one")]
+    NoAddressYet,
     #[error("{} has no cgroup for the pod with UID {uid}", root.display())]
     CgroupNotFound { uid: String, root: PathBuf },
     #[error("interrupted while waiting for the member to become ready")]

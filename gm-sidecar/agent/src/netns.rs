@@ -15,9 +15,6 @@ use crate::state;
 /// Directory in which container runtimes mount network namespaces.
 const NETNS_DIRECTORY: &str = "/run/netns";
 
-/// The interface on which container runtimes put a pod's addresses.
-const POD_INTERFACE: &str = "eth0";
-
 /// A network namespace on the node.
 #[derive(Debug)]
 pub(crate) struct Netns {
@@ -26,22 +23,7 @@ pub(crate) struct Netns {
     /// UID of the pod that owns this namespace. `None` if the pod was created before getvpn's CNI
     /// plugin was installed.
     owner: Option<String>,
-    /// Each address, with the name of its interface.
-    addresses: Vec<(String, IpAddr)>,
-}
-
-impl Netns {
-    /// Returns the addresses that the kubelet reports for the pod in this namespace.
-    pub(crate) fn pod_addresses(&self) -> Vec<IpAddr> {
-        let is_link_local =
-            |ip: &IpAddr| matches!(ip, IpAddr::V6(v6) if v6.is_unicast_link_local());
-        let own = self.addresses.iter().filter(|(interface, _)| interface == POD_INTERFACE);
-        own.map(|(_, ip)| *ip).filter(|ip| !is_link_local(ip)).collect()
-    }
-
-    fn has_address(&self, address: &IpAddr) -> bool {
-        self.addresses.iter().any(|(_, ip)| ip == address)
-    }
+    addresses: Vec<IpAddr>,
 }
 
 /// Returns the ID of the sandbox whose network namespace is at `path`.
@@ -98,14 +80,13 @@ pub(crate) fn list_namespaces() -> Vec<Netns> {
     state::list_directory(Path::new(NETNS_DIRECTORY)).into_iter().filter_map(inspect).collect()
 }
 
-fn local_addresses() -> Result<Vec<(String, IpAddr)>, NodeError> {
+fn local_addresses() -> Result<Vec<IpAddr>, NodeError> {
     let interfaces =
         nix::ifaddrs::getifaddrs().map_err(NodeError::with_operation("list IP addresses"))?;
     let addresses = interfaces.filter_map(|interface| {
         let address = interface.address?;
         let v4 = address.as_sockaddr_in().map(|v4| IpAddr::V4(v4.ip()));
-        let ip = v4.or_else(|| address.as_sockaddr_in6().map(|v6| IpAddr::V6(v6.ip())))?;
-        Some((interface.interface_name, ip))
+        v4.or_else(|| address.as_sockaddr_in6().map(|v6| IpAddr::V6(v6.ip())))
     });
     Ok(addresses.collect())
 }
@@ -124,15 +105,13 @@ pub(crate) fn find_for_pod<'a>(
         namespaces
             .iter()
             .filter(|netns| netns.owner.as_deref() == owner)
-            .filter(|netns| match addresses {
-                [] => owner.is_some() && !netns.pod_addresses().is_empty(),
-                _ => addresses.iter().all(|ip| netns.has_address(ip)),
-            })
+            .filter(|_| owner.is_some() || !addresses.is_empty())
+            .filter(|netns| addresses.iter().all(|ip| netns.addresses.contains(ip)))
             .collect()
     };
     match (&with_owner(Some(uid))[..], &with_owner(None)[..]) {
         ([netns], _) | ([], [netns]) => Ok(netns),
-        ([], []) if addresses.is_empty() => Err(NodeError::NoNetworkYet),
+        ([], []) if addresses.is_empty() => Err(NodeError::NoAddressYet),
         ([], []) => Err(NodeError::NetnsNotFound(NETNS_DIRECTORY)),
         _ => Err(NodeError::NetnsAmbiguous),
     }
@@ -157,11 +136,7 @@ mod tests {
             id: id.to_owned(),
             path: PathBuf::new(),
             owner: owner.map(str::to_owned),
-            addresses: vec![
-                ("lo".to_owned(), IpAddr::from([127, 0, 0, 1])),
-                ("eth0".to_owned(), address(last)),
-                ("eth0".to_owned(), IpAddr::from([0xfe80, 0, 0, 0, 0, 0, 0, 1])),
-            ],
+            addresses: vec![IpAddr::from([127, 0, 0, 1]), address(last)],
         });
         let find = |addresses: &[IpAddr]| find_for_pod(&all, "web", addresses);
         assert_eq!(find(&[address(3)]).expect("found").id, "recorded");
@@ -170,11 +145,7 @@ mod tests {
         for addresses in [&[address(6)][..], &[address(4), address(7)]] {
             assert!(matches!(find(addresses), Err(NodeError::NetnsNotFound(_))));
         }
-        let recorded = find(&[]).expect("found");
-        assert_eq!(
-            (recorded.id.as_str(), recorded.pod_addresses()),
-            ("recorded", vec![address(3)])
-        );
-        assert!(matches!(find_for_pod(&all[1..3], "web", &[]), Err(NodeError::NoNetworkYet)));
+        assert_eq!(find(&[]).expect("found").id, "recorded");
+        assert!(matches!(find_for_pod(&all[1..3], "web", &[]), Err(NodeError::NoAddressYet)));
     }
 }

@@ -130,7 +130,7 @@ fn handle_add(environment: &CniEnvironment, mut config: CniConfig) -> Result<Cni
     // Record which pod owns this network namespace, even for a non-member. The agent needs this if
     // the pod joins a group later, because a lookup by IP address can be ambiguous.
     if let (Some(id), Ok(uid)) = (environment.sandbox_id(), environment.cni_argument("K8S_POD_UID"))
-        && let Err(error) = state::save_netns_owner(&id, &uid)
+        && let Err(error) = state::save_netns_owner(&id, &uid, &result.addresses())
     {
         runtime::print_error!("getvpn: cannot record the owner of the sandbox: {error}");
     }

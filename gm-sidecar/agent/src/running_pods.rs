@@ -108,8 +108,11 @@ pub(crate) fn apply_membership_changes(members: &Members, mut changes: Changes) 
 
 fn build_sandbox(joining: JoiningPod, namespaces: &[Netns]) -> Result<Sandbox, NodeError> {
     let netns = netns::find_for_pod(namespaces, &joining.pod.uid, &joining.addresses)?;
-    let addresses =
-        if joining.addresses.is_empty() { netns.pod_addresses() } else { joining.addresses };
+    let mut addresses = joining.addresses;
+    if addresses.is_empty() {
+        // Not those of its interfaces: a pod with `NET_ADMIN` could claim another's address.
+        addresses = state::load_netns_addresses(&netns.id).ok_or(NodeError::NoAddressYet)?;
+    }
     Ok(Sandbox {
         id: netns.id.clone(),
         netns: netns.path.clone(),

@@ -6,9 +6,11 @@
 //! | `members/ID/` | the state directory of a member, which belongs to its user |
 //! | `members/ID/sandbox.json` | the member's [`Sandbox`], which counts only if it belongs to root |
 //! | `networks/ID` | the UID of the pod that owns a network namespace |
+//! | `networks/ID.addresses` | the addresses that the network plugin gave it, one per line |
 
 use std::fs::{self, File};
 use std::io;
+use std::net::IpAddr;
 use std::os::unix::fs::{MetadataExt, OpenOptionsExt};
 use std::path::{Path, PathBuf};
 use std::sync::Mutex;
@@ -126,10 +128,17 @@ fn netns_owners_directory() -> PathBuf {
     Path::new(NODE_DIRECTORY).join("networks")
 }
 
+fn netns_addresses_path(id: &str) -> PathBuf {
+    netns_owners_directory().join(format!("{id}.addresses"))
+}
+
 /// Records which pod owns a network namespace, whether or not that pod is a member.
-pub(crate) fn save_netns_owner(id: &str, uid: &str) -> Result<(), NodeError> {
+pub(crate) fn save_netns_owner(id: &str, uid: &str, addresses: &[IpAddr]) -> Result<(), NodeError> {
     let path = netns_owners_directory().join(id);
+    let lines: String = addresses.iter().map(|address| format!("{address}\n")).collect();
     gm_sidecar_member::create_private_dir(&netns_owners_directory())
+        // First, so that whoever finds the owner reads all addresses.
+        .and_then(|()| fs::write(netns_addresses_path(id), lines))
         .and_then(|()| fs::write(&path, uid))
         .map_err(NodeError::with_path(&path))
 }
@@ -139,8 +148,17 @@ pub(crate) fn load_netns_owner(id: &str) -> Option<String> {
     ok_or_log(&path, fs::read_to_string(&path))
 }
 
+/// Returns `None` if the namespace has none, or an earlier release has recorded it.
+pub(crate) fn load_netns_addresses(id: &str) -> Option<Vec<IpAddr>> {
+    let path = netns_addresses_path(id);
+    let text = ok_or_log(&path, fs::read_to_string(&path))?;
+    let addresses: Vec<_> = text.lines().filter_map(|line| line.parse().ok()).collect();
+    (!addresses.is_empty()).then_some(addresses)
+}
+
 pub(crate) fn remove_netns_owner(id: &str) -> Result<(), NodeError> {
-    remove_file(&netns_owners_directory().join(id))
+    remove_file(&netns_owners_directory().join(id))?;
+    remove_file(&netns_addresses_path(id))
 }
 
 /// Deletes the state directory of a member. Failures are logged.
