@@ -23,7 +23,7 @@ use gm_sidecar_member::credential_reload::CredentialWatcher;
 use gm_sidecar_member::host_warnings::check_route_dependency;
 use gm_sidecar_member::kernel::netfilter::nft::FirewallError;
 use gm_sidecar_member::kernel::network::{NetworkError, list_other_tunnels};
-use gm_sidecar_member::kernel::{KernelError, boot_rules};
+use gm_sidecar_member::kernel::{KernelError, boot_rules, list_member_tables};
 use gm_sidecar_member::metrics::LatestReport;
 use gm_sidecar_member::pod::{self, PodEnvironment, PodError, heartbeat, probe, release};
 use gm_sidecar_member::requirements::{self, Missing, Role};
@@ -358,6 +358,16 @@ fn run_cleanup(path: &Path) -> Result<(), ExitError> {
         KernelError::Network(NetworkError::Open(_)) => ExitError::usage_error(error),
         _ => ExitError::runtime_error(error),
     })?;
+    let saved = boot_rules::PACKAGED_PATH;
+    boot_rules::forget(Path::new(saved), &config.name)
+        .map_err(|error| ExitError::runtime_error(format!("{saved}: {error}")))?;
+    let remaining = list_member_tables();
+    if !remaining.is_empty() {
+        runtime::print_error!(
+            "note: the firewall tables of another member remain: {}; if this member had another `name`, run `cleanup` with that name too",
+            remaining.join(", ")
+        );
+    }
     match std::fs::remove_file(&socket) {
         Err(error) if error.kind() != std::io::ErrorKind::NotFound => {
             Err(ExitError::runtime_error(format!("{}: {error}", socket.display())))

@@ -273,6 +273,9 @@ END
     let capture = application.capture([]);
     reboot_without(&mut vm, "/usr/bin/gm-sidecar");
     assert_eq!(capture.finish().expect("a capture").plaintext, 0);
+    vm.sh("systemctl disable --now gm-sidecar; gm-sidecar cleanup --config /etc/getvpn/gm.yaml
+        test ! -e /var/lib/gm-sidecar/boot.nft; getent hosts backend.test; dpkg --remove gm-sidecar")
+        .expect("removed");
 }
 
 /// Boots without `program`, and restores it once the network is up and the sender has tried it.

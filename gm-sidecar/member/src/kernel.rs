@@ -37,7 +37,7 @@ use tokio::sync::{mpsc, oneshot, watch};
 use crate::kernel::netfilter::has_table;
 use crate::kernel::netfilter::nft::{FirewallError, replace_table, replace_tables, run_nft_list};
 use crate::kernel::network::{NetworkError, RoutingIdsInUse};
-pub use cleanup::remove_kernel_state;
+pub use cleanup::{list_member_tables, remove_kernel_state};
 use crds::member_config::NetworkConfig;
 pub(crate) use statistics::Statistics;
 

@@ -92,6 +92,18 @@ fn saved_rules_block_without_the_program_and_never_replace_its_own() {
 
 #[test]
 #[ignore = "needs root"]
+fn cleanup_names_the_rules_that_a_renamed_member_has_left() {
+    let (namespace, member) = set_up("gvt-renamed");
+    start_and_kill(&namespace, &member);
+    member.edit("name: gvt-renamed", "name: other");
+    let notes = || String::from_utf8(member.run(&namespace, "cleanup").stderr).expect("text");
+    assert!(notes().contains("remain: getvpn_gvt-renamed"));
+    member.edit("name: other", "name: gvt-renamed");
+    assert!(!notes().contains("remain"));
+}
+
+#[test]
+#[ignore = "needs root"]
 fn failed_first_start_on_terminal_installs_no_rules() {
     for (name, right, wrong) in [
         ("gvt-typed-name", "[eth0]", "[eth9]"),

@@ -6,6 +6,7 @@ use std::path::{Path, PathBuf};
 use std::process::{Command, Stdio};
 
 use super::{DIRECTORY, HostError};
+use crate::kernel::boot_rules::PACKAGED_PATH;
 use crate::pod::host_mode::BOOT_RULES_FILE;
 
 const UNIT: &str = "gm-host.service";
@@ -30,8 +31,8 @@ pub(super) fn has_systemd() -> bool {
 fn render(packaged: &str, program: &Path) -> String {
     let program = program.to_string_lossy().replace('%', "%%");
     packaged
-        .replace(" --boot-rules /var/lib/gm-sidecar/boot.nft", "")
-        .replace("/var/lib/gm-sidecar/boot.nft", &format!("{DIRECTORY}/{BOOT_RULES_FILE}"))
+        .replace(&format!(" --boot-rules {PACKAGED_PATH}"), "")
+        .replace(PACKAGED_PATH, &format!("{DIRECTORY}/{BOOT_RULES_FILE}"))
         .replace(" run --config /etc/getvpn/gm.yaml", " host")
         .replace(" --config /etc/getvpn/gm.yaml", "")
         .replace("/etc/getvpn/gm.yaml", DIRECTORY)

@@ -11,6 +11,9 @@ use gm_firewall::Rules;
 use gm_firewall::layout::TableId;
 use gm_firewall::nft::Script;
 
+/// The file that the packaged units name.
+pub const PACKAGED_PATH: &str = "/var/lib/gm-sidecar/boot.nft";
+
 /// Writes `rules` to `path`, or removes that file if they block nothing.
 pub fn save(path: &Path, rules: &Rules) {
     let result = if rules.plan.closed { write(path, rules) } else { remove(path) };
@@ -20,12 +23,24 @@ pub fn save(path: &Path, rules: &Rules) {
     }
 }
 
+/// Removes the file at `path` if it has the rules of `member`.
+pub fn forget(path: &Path, member: &str) -> io::Result<()> {
+    match fs::read_to_string(path) {
+        Ok(saved) if saved.starts_with(&first_line(member)) => remove(path),
+        Ok(_) | Err(_) => Ok(()),
+    }
+}
+
+/// `create` fails if the table exists, so the copy never changes the rules of a running member.
+fn first_line(member: &str) -> String {
+    format!("create table {}\n", TableId::Firewall.name(member))
+}
+
 fn write(path: &Path, rules: &Rules) -> io::Result<()> {
-    let name = TableId::Firewall.name(&rules.firewall.member);
+    let member = &rules.firewall.member;
     let mut script = Script::default();
-    script.create_table(&name, &rules.build(TableId::Firewall));
-    // `create` fails if the table exists, so the copy never changes the rules of a running member.
-    let text = format!("create table {name}\n{}", script.text());
+    script.create_table(&TableId::Firewall.name(member), &rules.build(TableId::Firewall));
+    let text = first_line(member) + script.text();
     if fs::read(path).is_ok_and(|saved| saved == text.as_bytes()) {
         return Ok(());
     }

@@ -2,11 +2,11 @@
 //! member protected is then sent unencrypted.
 
 use super::KernelError;
-use crate::kernel::netfilter::nft::{FirewallError, remove_table};
+use crate::kernel::netfilter::nft::{FirewallError, remove_table, run_nft_list};
 use crate::kernel::network;
 use crate::kernel::open_connections::{self, Drain};
 use crds::member_config::NetworkConfig;
-use gm_firewall::layout::{FIREWALL_CHECK_TABLE, TableId};
+use gm_firewall::layout::{FIREWALL_CHECK_TABLE, TABLE_PREFIX, TableId};
 use gm_firewall::nft::{TableFamily, TableName};
 
 /// Requires a tokio runtime.
@@ -26,4 +26,12 @@ pub async fn remove_kernel_state(
     }
     remove_table(&TableName::inet(FIREWALL_CHECK_TABLE))?;
     Ok(open_connections::stop_connection_tracking(member)?)
+}
+
+/// Lists the tables of all members, except those that only track the connections of a former one.
+pub fn list_member_tables() -> Vec<String> {
+    let listing = run_nft_list("tables").unwrap_or_default();
+    let names = listing.lines().filter_map(|line| line.split(' ').next_back());
+    let tables = names.filter(|name| name.starts_with(TABLE_PREFIX));
+    tables.filter(|name| !name.ends_with("_connections")).map(str::to_owned).collect()
 }
