@@ -38,6 +38,7 @@ mod state;
 mod takeover;
 mod uninstall;
 pub mod wait_for_member;
+mod watchdog;
 pub mod worker;
 mod worker_api;
 mod worker_supervisor;

@@ -32,13 +32,11 @@ use serde::Deserialize;
 use crate::cpu_weight::{CpuShare, ok_or_warn};
 use crate::error::NodeError;
 use crate::state::{SandboxRecord, control_socket, member_directory, transfer_member_directory};
+use crate::watchdog::Watchdog;
 use crate::{confinement, member_calls, netns};
 
 /// Interval for polling whether a member has keys or has exited.
 const POLL_INTERVAL: Duration = Duration::from_millis(20);
-/// Number of missed heartbeats after which a member is killed. Counting them, instead of reading
-/// the clock, tolerates a node that was suspended.
-const MAX_MISSED_HEARTBEATS: u32 = 5;
 
 /// Time for which a member must fail to start before the agent reports it.
 const MIN_START_FAILURE_DURATION: Duration = Duration::from_secs(3);
@@ -256,6 +254,7 @@ impl Member {
     /// Runs the member process and restarts it whenever it exits. Returns once restarts are
     /// disabled and the process has exited.
     fn supervise(&self, command: impl Fn() -> io::Result<Command>, heartbeat_interval: Duration) {
+        let mut watchdog = Watchdog::new();
         loop {
             // Hold the lock while spawning, so that `Supervisor::stop` always sees the new process.
             let mut state = lock(&self.state);
@@ -270,7 +269,7 @@ impl Member {
                         Ok((mut child, log)) => {
                             state.lifecycle.handle_spawn(child.id().cast_signed());
                             drop(state);
-                            self.forward_log(log, &mut child);
+                            self.forward_log(log, &mut child, &mut watchdog);
                             self.reap(child);
                         }
                         Err(error) => {
@@ -299,18 +298,18 @@ impl Member {
 
     /// Copies the member's log until the process exits. Kills the process if it sends nothing, not
     /// even heartbeats.
-    fn forward_log(&self, log: UnixStream, child: &mut Child) {
+    fn forward_log(&self, log: UnixStream, child: &mut Child, watchdog: &mut Watchdog) {
         let pod = &self.sandbox.pod;
         let mut log = BufReader::new(log);
         let mut line = Vec::new();
-        let mut missed = 0;
+        watchdog.handle_start();
         loop {
             match (&mut log).take(MAX_LOG_LINE_BYTES).read_until(b'\n', &mut line) {
                 Ok(0) => return,
                 Ok(_) => {
                     // A member whose event loop hangs may still log from other tasks.
                     if line == b"\n" {
-                        missed = 0;
+                        watchdog.handle_heartbeat();
                     } else {
                         self.record_log_line(String::from_utf8_lossy(&line).trim_end());
                     }
@@ -318,8 +317,7 @@ impl Member {
                 }
                 Err(error) if error.kind() == io::ErrorKind::WouldBlock => {
                     resume_if_stopped(child, pod);
-                    missed += 1;
-                    if missed == MAX_MISSED_HEARTBEATS {
+                    if watchdog.handle_missed_heartbeat() {
                         log_event!(&messages::NODE_MEMBER_HUNG, %pod);
                         return drop(child.kill());
                     }

@@ -13,12 +13,10 @@ use runtime::{lock, log_event};
 use serde_json::{Value, json};
 
 use crate::members::Members;
+use crate::watchdog::{self, Watchdog};
 use crate::worker_api::{Call, HEARTBEAT_INTERVAL};
 use crate::{released_namespaces, running_pods};
 
-/// Number of missed heartbeats after which the worker is killed. Counting them, instead of reading
-/// the clock, tolerates a node that was suspended.
-const MAX_MISSED_HEARTBEATS: u32 = 5;
 const RESTART_BACKOFF: Duration = Duration::from_millis(500);
 
 #[derive(Default)]
@@ -39,8 +37,9 @@ impl WorkerSupervisor {
     /// Returns after [`Self::stop`]. Members that connect to `listener` between two workers wait
     /// for the next.
     pub(crate) fn run(&self, listener: &UnixListener, members: &Members) {
+        let mut watchdog = Watchdog::new();
         while let Some(calls) = self.spawn(listener).transpose() {
-            let Err(error) = calls.and_then(|calls| self.serve(&calls, members));
+            let Err(error) = calls.and_then(|calls| self.serve(&calls, members, &mut watchdog));
             self.is_responding.store(false, Ordering::Relaxed);
             let mut process = lock(&self.process);
             let ended = process.child.take().and_then(kill).unwrap_or_default();
@@ -69,7 +68,7 @@ impl WorkerSupervisor {
         }
         let (ours, theirs) = UnixStream::pair()?;
         ours.set_read_timeout(Some(HEARTBEAT_INTERVAL))?;
-        ours.set_write_timeout(Some(HEARTBEAT_INTERVAL * MAX_MISSED_HEARTBEATS))?;
+        ours.set_write_timeout(Some(HEARTBEAT_INTERVAL * watchdog::MIN_LIMIT))?;
         let mut command = Command::new("/proc/self/exe");
         command
             .args(std::env::args_os().skip(1))
@@ -85,24 +84,28 @@ impl WorkerSupervisor {
         &self,
         stream: &UnixStream,
         members: &Members,
+        watchdog: &mut Watchdog,
     ) -> io::Result<std::convert::Infallible> {
         let mut calls = BufReader::new(stream);
         let mut line = Vec::new();
-        let mut missed = 0;
-        while missed < MAX_MISSED_HEARTBEATS {
+        watchdog.handle_start();
+        loop {
             match calls.read_until(b'\n', &mut line) {
                 Ok(0) => return Err(io::Error::other("it has exited")),
                 Ok(_) => {
-                    missed = 0;
+                    watchdog.handle_heartbeat();
                     self.is_responding.store(true, Ordering::Relaxed);
                     let call = serde_json::from_slice(&std::mem::take(&mut line))?;
                     agent_api::write_message(stream, &self.handle_call(call, members))?;
                 }
-                Err(error) if error.kind() == io::ErrorKind::WouldBlock => missed += 1,
+                Err(error) if error.kind() == io::ErrorKind::WouldBlock => {
+                    if watchdog.handle_missed_heartbeat() {
+                        return Err(io::Error::other("it sends no heartbeats"));
+                    }
+                }
                 Err(error) => return Err(error),
             }
         }
-        Err(io::Error::other("it sends no heartbeats"))
     }
 
     fn handle_call(&self, call: Call, members: &Members) -> Value {
