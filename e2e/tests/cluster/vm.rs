@@ -248,6 +248,9 @@ fn reboot_host(application: &Application<'_>, base: &Path) {
         sed -i 's/ gm-host-firewall.service//' gm-host.service
         systemctl daemon-reload; systemctl restart gm-host")
         .expect("as after an upgrade");
+    // Without nft, only routes block, and the manual asks for these settings.
+    vm.sh("printf '[Network]\\nManageForeignRoutingPolicyRules=no\\nManageForeignRoutes=no\\n' >>/etc/systemd/networkd.conf")
+        .expect("configured");
     for program in ["/usr/bin/gm-sidecar", "/usr/sbin/nft"] {
         let capture = application.capture([HOST.1.into()]);
         reboot_without(&mut vm, program);

@@ -58,6 +58,14 @@ fn first_start_without_nft_fails_closed_with_routes() {
     assert_eq!(failed.status.code(), Some(2), "{failed:?}");
     assert!(!has_firewall_table(&namespace, &member));
     assert!(!namespace.reaches_neighbour());
+    let socket = namespace.run_inside(|| std::net::UdpSocket::bind("0.0.0.0:0").expect("a socket"));
+    std::thread::scope(|scope| {
+        let attempts =
+            scope.spawn(|| (0..3).for_each(|_| drop(member.run_without_nft(&namespace))));
+        while !attempts.is_finished() {
+            socket.send_to(b"secret", "10.99.0.1:7000").expect_err("blocked during each attempt");
+        }
+    });
     assert!(member.run(&namespace, "cleanup").status.success());
     wait_until("a ping reply", || namespace.reaches_neighbour());
 }

@@ -110,6 +110,10 @@ impl RtnetlinkClient {
         .await
     }
 
+    pub(in crate::kernel::network) async fn has_member_rules(&self) -> Result<bool, NetworkError> {
+        Ok(self.list_rules().await?.iter().any(is_getvpn_rule))
+    }
+
     async fn remove_rules(
         &self,
         should_remove: impl Fn(&RuleMessage) -> bool,
