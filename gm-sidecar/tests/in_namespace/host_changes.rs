@@ -72,6 +72,32 @@ fn first_start_without_nft_fails_closed_with_routes() {
 
 #[test]
 #[ignore = "needs root"]
+fn start_without_nft_replaces_leftover_rules_that_do_not_block() {
+    let (namespace, member) = set_up("gvt-no-nft-old");
+    wait_until("the neighbour to be reachable", || namespace.reaches_neighbour());
+    // An interrupted update leaves rules in both of the member's ranges.
+    for preference in ["7000", "9000", "9001"] {
+        let rule = ["pref", preference, "to", "10.99.0.1", "lookup", "main", "protocol", "179"];
+        assert!(namespace.succeeds(&[&["ip", "rule", "add"], rule.as_slice()].concat()));
+    }
+    assert_eq!(member.run_without_nft(&namespace).status.code(), Some(2));
+    assert!(!namespace.reaches_neighbour());
+
+    // Further attempts leave nothing behind.
+    let count = || {
+        let rules = namespace.output(&["ip", "rule"]);
+        let routes = namespace.output(&["ip", "route", "show", "table", "all", "protocol", "179"]);
+        rules.lines().count() + routes.lines().count()
+    };
+    let first = count();
+    for _ in 0..2 {
+        member.run_without_nft(&namespace);
+        assert_eq!(count(), first);
+    }
+}
+
+#[test]
+#[ignore = "needs root"]
 fn idle_member_does_not_run_nft() {
     let (namespace, member) = set_up("gvt-idle");
     let directory = tempfile::tempdir().expect("temporary directory");

@@ -239,10 +239,8 @@ impl RoutingManager {
     /// Blocks protected traffic (fail-close) using only routes. This is the fallback if the
     /// firewall cannot be installed. Needs no TUN device.
     pub async fn block_with_routes(&mut self, plan: &TrafficPlan) -> Result<(), NetworkError> {
-        // Replacing the rules of an earlier start would let packets pass at each attempt.
-        if self.kernel.has_member_rules().await? {
-            return Ok(());
-        }
+        // Removing the rules of an earlier start first would let packets pass at each attempt.
+        self.take_over_stale_routing().await?;
         let (host, _) = self.read_host_network(NO_DEVICE_INDEX).await?;
         let inputs = RoutingInputs { plan: plan.clone(), host, ipv6_disabled: false };
         self.reconcile(&inputs, NO_DEVICE_INDEX).await

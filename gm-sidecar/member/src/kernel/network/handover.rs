@@ -2,8 +2,8 @@
 
 use serde::{Deserialize, Serialize};
 
-use super::RoutingManager;
 use super::destination_tables::TableParity;
+use super::{MAX_ROUTING_RULES, NetworkError, RoutingManager};
 
 /// The `ip rule` preferences and routing table IDs that a member process uses.
 ///
@@ -32,5 +32,29 @@ impl RoutingManager {
         self.first_preference = previous.first_preference;
         self.table_parity = if previous.odd_tables { TableParity::Odd } else { TableParity::Even };
         (self.may_have_stale_routing, self.taking_over) = (false, true);
+    }
+
+    /// Takes over routing from a process that has exited, by reading its IDs from the kernel.
+    pub(super) async fn take_over_stale_routing(&mut self) -> Result<(), NetworkError> {
+        let middle = self.preference.saturating_add(MAX_ROUTING_RULES);
+        let lower = self.preference..middle;
+        let upper = middle..self.last_rule_preference();
+        let lower_tables = self.kernel.list_rule_tables(&lower).await?;
+        let upper_tables = self.kernel.list_rule_tables(&upper).await?;
+        // A process that was killed during an update leaves rules in both ranges. The shorter list
+        // is the one that it was adding or deleting.
+        let (used, tables, unused) = if lower_tables.len() >= upper_tables.len() {
+            (lower, lower_tables, upper)
+        } else {
+            (upper, upper_tables, lower)
+        };
+        self.kernel.remove_rules_in_range(&unused).await?;
+        let is_odd = |table: &u32| {
+            let offset = table.saturating_sub(self.params.table);
+            offset > 1 && offset % 2 == 1
+        };
+        let odd_tables = tables.iter().any(is_odd);
+        self.take_over_routing(RoutingIdsInUse { first_preference: used.start, odd_tables });
+        Ok(())
     }
 }

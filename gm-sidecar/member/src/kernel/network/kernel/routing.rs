@@ -110,8 +110,22 @@ impl RtnetlinkClient {
         .await
     }
 
-    pub(in crate::kernel::network) async fn has_member_rules(&self) -> Result<bool, NetworkError> {
-        Ok(self.list_rules().await?.iter().any(is_getvpn_rule))
+    /// Returns the table ID of each of the member's rules that has one of `preferences`. The ID is
+    /// 0 for a rule that looks up no table.
+    pub(in crate::kernel::network) async fn list_rule_tables(
+        &self,
+        preferences: &Range<u32>,
+    ) -> Result<Vec<u32>, NetworkError> {
+        let mut rules = self.list_rules().await?;
+        rules.retain(|rule| is_getvpn_rule(rule) && has_preference_in_range(rule, preferences));
+        Ok(rules.iter().map(rule_table_id).collect())
+    }
+
+    pub(in crate::kernel::network) async fn remove_rules_in_range(
+        &self,
+        preferences: &Range<u32>,
+    ) -> Result<(), NetworkError> {
+        self.remove_rules(|rule| has_preference_in_range(rule, preferences)).await
     }
 
     async fn remove_rules(
@@ -176,6 +190,14 @@ pub(super) fn has_preference_in_range(rule: &RuleMessage, range: &Range<u32>) ->
     rule.attributes.iter().any(
         |attribute| matches!(attribute, RuleAttribute::Priority(number) if range.contains(number)),
     )
+}
+
+fn rule_table_id(rule: &RuleMessage) -> u32 {
+    let explicit = rule.attributes.iter().find_map(|attribute| match attribute {
+        RuleAttribute::Table(table) => Some(*table),
+        _ => None,
+    });
+    explicit.unwrap_or(u32::from(rule.header.table))
 }
 
 fn build_rule_message(rule: &RoutingRule, preference: u32) -> RuleMessage {
