@@ -164,7 +164,12 @@ spec:
       nodeSelector: {{ kubernetes.io/hostname: {} }}
       tolerations: [{{ operator: Exists }}]
       terminationGracePeriodSeconds: 1
-      containers: [{{ name: main, image: {TOOLS_IMAGE}, command: [probe, udp-stream, '{}:{PORT}', '5', '9000'] }}]
+      containers:
+      - name: main
+        image: {TOOLS_IMAGE}
+        command: [probe, udp-stream, '{}:{PORT}', '5', '9000']
+        # The member shares the pod's CPU weight, and starts too slowly under emulation without it.
+        resources: {{ requests: {{ cpu: 200m }} }}
 ",
         NODE.0, application.server
     );
